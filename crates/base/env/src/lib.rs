@@ -2,7 +2,7 @@
 //!
 //! `env-os` implements them with system calls, and `env-sim` with a simulation that depends only on
 //! a seed. The crates in `consensus`, `storage` and `state` must not open files, read clocks or
-//! draw random numbers in any other way. This crate must not depend on either implementation.
+//! generate random numbers in any other way. This crate must not depend on either implementation.
 //!
 //! Start with [`Disk`] and [`File`], which state the durability guarantees that storage relies on.
 

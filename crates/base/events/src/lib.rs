@@ -1,8 +1,9 @@
 //! Typed cluster events, which `etcdctl events` lists.
 //!
 //! Code that notices an event calls [`emit!`], which logs a line and records the event in the
-//! member's [`EventSink`]. Code that consumes events must rely on their kind and subject, because the
-//! text is meant for humans. This crate does not know how events are stored or served.
+//! member's [`EventSink`]. Code that consumes events must rely on their kind and their *subject*
+//! (the member that the event is about), because the text is meant for humans. This crate does not
+//! know how events are stored or served.
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,11 +42,11 @@ event_kinds! {
     Start = "start",
     /// The member received a request to shut down.
     Stop = "stop",
-    /// The subject became the leader.
+    /// The member in [`ClusterEvent::subject`] became the leader.
     Election = "election",
-    /// The member is transferring leadership to the subject.
+    /// This member is transferring leadership to the member in [`ClusterEvent::subject`].
     Handover = "handover",
-    /// The member lost its connection to the subject, or to a quorum.
+    /// This member lost its connection to the peer in [`ClusterEvent::subject`], or to a quorum.
     Peer = "peer",
     /// A sync, a thread or a heartbeat was late.
     Stall = "stall",
@@ -57,19 +58,20 @@ event_kinds! {
     Defragmentation = "defragmentation",
     /// A snapshot was sent or installed.
     Snapshot = "snapshot",
-    /// An alarm of the subject was raised or disarmed.
+    /// An alarm was raised or disarmed for the member in [`ClusterEvent::subject`].
     Alarm = "alarm",
     /// The disk filled up, or has free space again.
     Disk = "disk",
     /// A member's own data is damaged, or was repaired.
     Damage = "damage",
-    /// The subject was added, changed or removed, or the cluster version changed.
+    /// The member in [`ClusterEvent::subject`] was added, changed or removed, or the cluster
+    /// version changed.
     Membership = "membership",
     /// A certificate or revocation list is expiring, or was reloaded.
     Certificate = "certificate",
     /// A runtime setting changed.
     Setting = "setting",
-    /// The archive failed, has a gap or damage, or started a timeline.
+    /// The backup archive failed, has a gap or is damaged, or started a new history (timeline).
     Archive = "archive",
     /// An unknown kind, introduced by a later release.
     Other = "other",
@@ -129,15 +131,15 @@ pub fn format_fields(fields: &[(&str, &dyn fmt::Display)]) -> String {
 
 /// Records an event, regardless of the log level, and logs it.
 ///
-/// The arguments are the member's [`EventSink`], an [`EventKind`] with an optional subject, the name
-/// of a `tracing` macro, and that macro's named fields and message:
+/// The arguments are the member's [`EventSink`], an [`EventKind`] with an optional subject, the
+/// name of a `tracing` macro, and that macro's named fields and message:
 ///
 /// ```text
 /// emit!(events, Peer(id), warn, "peer-id" = %id, took = ?took, "lost the connection");
 /// ```
 #[macro_export]
 macro_rules! emit {
-    // The `@fields` rules evaluate one field each, so that the event and the log line can share it.
+    // Each `@fields` rule evaluates one field, whose value the event and the log line then share.
     (@fields $head:tt $evaluated:tt $name:tt = %$value:expr, $($rest:tt)+) => {
         $crate::emit!(@fields $head $evaluated $name = format!("{}", $value), $($rest)+)
     };
@@ -152,7 +154,7 @@ macro_rules! emit {
         @fields ($events:expr, $kind:ident, $subject:expr, $level:ident)
         [$($name:tt $value:ident)*] $message:literal
     ) => {{
-        // Recorded first, because the logger may block.
+        // Record the event before logging it, because the logger may block.
         $events.record($crate::ClusterEvent {
             kind: $crate::EventKind::$kind,
             subject: $subject,

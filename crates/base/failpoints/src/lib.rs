@@ -6,6 +6,9 @@
 //! [`fail_delay!`] is for tasks that must not block their thread. Without the `on` feature, the
 //! macros generate no code. With it, a failpoint costs one atomic load while none is enabled.
 //!
+//! A *term* is gofail's word for an expression that says what a failpoint does. It is unrelated to
+//! Raft terms.
+//!
 //! | term | effect |
 //! | --- | --- |
 //! | `off` | none |

@@ -78,23 +78,23 @@ struct FailPoint {
     /// The text from which `chain` was parsed.
     terms: String,
     chain: TermChain,
-    /// How often a term has been applied.
-    count: u64,
+    /// How often the failpoint has triggered an action.
+    trigger_count: u64,
 }
 
-static POINTS: Mutex<BTreeMap<&'static str, FailPoint>> = Mutex::new(BTreeMap::new());
+static FAILPOINTS: Mutex<BTreeMap<&'static str, FailPoint>> = Mutex::new(BTreeMap::new());
 /// Number of enabled failpoints. While it is zero, reaching a failpoint takes no lock.
-static ACTIVE_POINTS: AtomicUsize = AtomicUsize::new(0);
+static ENABLED_FAILPOINT_COUNT: AtomicUsize = AtomicUsize::new(0);
 /// State of the SplitMix64 random number generator. The seed is arbitrary.
 static RNG_STATE: AtomicU64 = AtomicU64::new(0x9e37_79b9_7f4a_7c15);
-/// Held during work that a `panic` term must not interrupt. See [`suppress_panics`].
+/// Held during work that a panicking failpoint must not interrupt. See [`suppress_panics`].
 static PANIC_LOCK: Mutex<()> = Mutex::new(());
 
-fn lock_points() -> MutexGuard<'static, BTreeMap<&'static str, FailPoint>> {
-    POINTS.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_failpoints() -> MutexGuard<'static, BTreeMap<&'static str, FailPoint>> {
+    FAILPOINTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn resolve_name(name: &str) -> Result<&'static str, FailPointError> {
+fn resolve_failpoint_name(name: &str) -> Result<&'static str, FailPointError> {
     NAMES
         .into_iter()
         .find(|candidate| *candidate == name)
@@ -102,10 +102,10 @@ fn resolve_name(name: &str) -> Result<&'static str, FailPointError> {
 }
 
 fn next_random() -> u64 {
-    let mut mixed = RNG_STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
+    let mut bits = RNG_STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
 }
 
 /// Triggers the failpoint `name` by applying its current term. Returns the value of a `return`
@@ -114,7 +114,7 @@ fn next_random() -> u64 {
 /// # Panics
 /// Panics if `name` is not in [`NAMES`] while any failpoint is enabled.
 pub fn hit(name: &'static str) -> Option<String> {
-    match evaluate(name)? {
+    match evaluate_failpoint(name)? {
         Action::Sleep(duration) => {
             #[expect(clippy::disallowed_methods, reason = "a `sleep` term must block the thread")]
             std::thread::sleep(duration);
@@ -130,24 +130,24 @@ pub fn hit(name: &'static str) -> Option<String> {
 /// # Panics
 /// Panics if `name` is not in [`NAMES`] while any failpoint is enabled.
 pub fn delay(name: &'static str) -> Option<Duration> {
-    match evaluate(name)? {
+    match evaluate_failpoint(name)? {
         Action::Sleep(duration) => Some(duration),
         Action::Off | Action::Panic | Action::Return(_) => None,
     }
 }
 
 /// Returns the action that the caller must apply, or exits the process for a `panic` term.
-fn evaluate(name: &'static str) -> Option<Action> {
-    if ACTIVE_POINTS.load(Ordering::Acquire) == 0 {
+fn evaluate_failpoint(name: &'static str) -> Option<Action> {
+    if ENABLED_FAILPOINT_COUNT.load(Ordering::Acquire) == 0 {
         return None;
     }
     assert!(NAMES.contains(&name), "failpoint {name} is missing from NAMES");
 
     let action = {
-        let mut points = lock_points();
+        let mut points = lock_failpoints();
         let point = points.get_mut(name)?;
         let action = point.chain.next_action(next_random())?;
-        point.count += 1;
+        point.trigger_count += 1;
         action
     };
     if action == Action::Panic { exit_with_panic(name) } else { Some(action) }
@@ -171,13 +171,13 @@ pub fn suppress_panics() -> MutexGuard<'static, ()> {
 /// # Errors
 /// Fails if the failpoint does not exist or the terms are invalid.
 pub fn set(name: &str, terms: &str) -> Result<(), FailPointError> {
-    let name = resolve_name(name)?;
+    let name = resolve_failpoint_name(name)?;
     let terms = terms.trim().to_owned();
     let chain = TermChain::parse(&terms).ok_or_else(|| FailPointError::Terms(terms.clone()))?;
 
-    let mut points = lock_points();
-    points.insert(name, FailPoint { terms, chain, count: 0 });
-    ACTIVE_POINTS.store(points.len(), Ordering::Release);
+    let mut points = lock_failpoints();
+    points.insert(name, FailPoint { terms, chain, trigger_count: 0 });
+    ENABLED_FAILPOINT_COUNT.store(points.len(), Ordering::Release);
     Ok(())
 }
 
@@ -186,16 +186,16 @@ pub fn set(name: &str, terms: &str) -> Result<(), FailPointError> {
 /// # Errors
 /// Fails if the failpoint does not exist or is already disabled.
 pub fn clear(name: &str) -> Result<(), FailPointError> {
-    let name = resolve_name(name)?;
-    let mut points = lock_points();
+    let name = resolve_failpoint_name(name)?;
+    let mut points = lock_failpoints();
     let was_enabled = points.remove(name).is_some();
-    ACTIVE_POINTS.store(points.len(), Ordering::Release);
+    ENABLED_FAILPOINT_COUNT.store(points.len(), Ordering::Release);
     if was_enabled { Ok(()) } else { Err(FailPointError::Disabled(name.to_owned())) }
 }
 
 /// Returns all failpoints and their terms, sorted by name. Disabled failpoints have empty terms.
 pub fn list() -> Vec<(&'static str, String)> {
-    let points = lock_points();
+    let points = lock_failpoints();
     let mut names = NAMES;
     names.sort_unstable();
     let get_terms = |name| points.get(name).map_or(String::new(), |point| point.terms.clone());
@@ -207,19 +207,20 @@ pub fn list() -> Vec<(&'static str, String)> {
 /// # Errors
 /// Fails if the failpoint does not exist or is disabled.
 pub fn terms(name: &str) -> Result<String, FailPointError> {
-    let name = resolve_name(name)?;
+    let name = resolve_failpoint_name(name)?;
     let disabled_error = || FailPointError::Disabled(name.to_owned());
-    lock_points().get(name).map(|point| point.terms.clone()).ok_or_else(disabled_error)
+    lock_failpoints().get(name).map(|point| point.terms.clone()).ok_or_else(disabled_error)
 }
 
-/// Returns how often a failpoint has applied a term since it was enabled.
+/// Returns how often a failpoint has triggered an action since it was enabled.
 ///
 /// # Errors
 /// Fails if the failpoint does not exist or is disabled.
+// RENAME count=trigger_count
 pub fn count(name: &str) -> Result<u64, FailPointError> {
-    let name = resolve_name(name)?;
+    let name = resolve_failpoint_name(name)?;
     let disabled_error = || FailPointError::Disabled(name.to_owned());
-    lock_points().get(name).map(|point| point.count).ok_or_else(disabled_error)
+    lock_failpoints().get(name).map(|point| point.trigger_count).ok_or_else(disabled_error)
 }
 
 /// Enables several failpoints from a list of the form `a=terms;b=terms`.

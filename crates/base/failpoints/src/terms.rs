@@ -1,8 +1,9 @@
-//! Parses and evaluates gofail terms.
+//! Parses and evaluates gofail terms: expressions such as `3*sleep(100)->panic`, which say what a
+//! failpoint does when it is reached.
 
 use std::time::Duration;
 
-/// Effect of a term.
+/// What a failpoint does when it triggers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Off,
@@ -11,27 +12,27 @@ pub(crate) enum Action {
     Return(String),
 }
 
-/// Condition for a term to apply.
+/// The condition under which a failpoint's action is triggered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TermCondition {
     Always,
-    /// Number of times that the term still applies.
+    /// How many more times the action is triggered.
     Times(u64),
     /// Probability as a fraction of [`CHANCE_SCALE`].
     Chance(u32),
 }
 
-/// One term of a chain.
+/// One gofail term, such as `3*sleep(100)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ChainStep {
+struct GofailTerm {
     condition: TermCondition,
     action: Action,
 }
 
-/// A chain of terms. The first term whose condition holds is applied.
+/// Gofail terms joined by `->`. The first term whose condition holds is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TermChain {
-    terms: Vec<ChainStep>,
+    terms: Vec<GofailTerm>,
 }
 
 /// The denominator of probabilities, which allows three decimal places in `P%`.
@@ -40,8 +41,8 @@ const CHANCE_SCALE: u32 = 100_000;
 impl TermChain {
     /// Parses terms. Returns `None` if they are invalid.
     pub(crate) fn parse(text: &str) -> Option<TermChain> {
-        let terms: Option<Vec<ChainStep>> =
-            text.split("->").map(|term| ChainStep::parse(term.trim())).collect();
+        let terms: Option<Vec<GofailTerm>> =
+            text.split("->").map(|term| GofailTerm::parse(term.trim())).collect();
         Some(TermChain { terms: terms? })
     }
 
@@ -67,9 +68,9 @@ impl TermChain {
     }
 }
 
-impl ChainStep {
-    fn parse(text: &str) -> Option<ChainStep> {
-        // Only the part before the value is searched, because the value may contain `*` or `%` too.
+impl GofailTerm {
+    fn parse(text: &str) -> Option<GofailTerm> {
+        // Look for the condition only before the action's argument, which may contain `*` or `%`.
         let head = text.split(['(', '"']).next().unwrap_or("");
         let (condition, action) = if let Some(offset) = head.find('*') {
             (TermCondition::Times(head[..offset].parse().ok()?), &text[offset + 1..])
@@ -84,7 +85,7 @@ impl ChainStep {
             (TermCondition::Always, text)
         };
 
-        Some(ChainStep { condition, action: Action::parse(action)? })
+        Some(GofailTerm { condition, action: Action::parse(action)? })
     }
 }
 

@@ -14,7 +14,8 @@ use prost::encoding::{WireType, encode_varint};
 use prost::{DecodeError, Name};
 use prost_reflect::{Kind, MessageDescriptor};
 
-/// Maximum nesting depth of messages. Each of a transaction's up to 129 levels needs two.
+/// Maximum nesting depth of messages. Transactions can be nested 129 levels deep, and each level
+/// consists of two messages.
 const NESTING_DEPTH_MAX: usize = 260;
 
 /// Decodes a message. If prost rejects it, retries without the fields that Go ignores.

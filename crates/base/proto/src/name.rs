@@ -41,7 +41,7 @@ pub fn escape_name(name: &[u8]) -> String {
     escaped_name
 }
 
-/// Reverses [`text`]. A string that it could not have produced is returned unchanged.
+/// Reverses [`escape_name`]. A string that `escape_name` cannot produce is returned unchanged.
 pub fn unescape_name(escaped_name: &str) -> Cow<'_, [u8]> {
     if !may_need_escapes(escaped_name.as_bytes()) {
         return escaped_name.as_bytes().into();

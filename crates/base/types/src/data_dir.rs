@@ -88,6 +88,7 @@ impl DataDir {
     }
 
     /// Returns the file with the database's page checksums.
+    // RENAME checksums=page_checksums_file
     pub fn checksums(&self) -> PathBuf {
         self.mainstay_dir().join("pages")
     }
@@ -98,11 +99,13 @@ impl DataDir {
     }
 
     /// Returns the preallocated file whose space is released when the disk is full.
+    // RENAME reserve=disk_reserve_file
     pub fn reserve(&self) -> PathBuf {
         self.mainstay_dir().join("reserve")
     }
 
     /// Returns the base snapshot that is waiting to be uploaded to the archive.
+    // RENAME archive_base=pending_base_snapshot
     pub fn archive_base(&self) -> PathBuf {
         self.mainstay_dir().join("base")
     }
@@ -113,6 +116,7 @@ impl DataDir {
     }
 
     /// Returns the file that stores cluster events and recent traffic statistics.
+    // RENAME insight=insight_file
     pub fn insight(&self) -> PathBuf {
         self.mainstay_dir().join("insight")
     }
@@ -137,7 +141,7 @@ fn received_db_name(index: Index) -> String {
     format!("{:016x}{RECEIVED_DB_SUFFIX}", index.0)
 }
 
-/// Returns the parent directory, even of a bare name, `.` or `..`.
+/// Returns the parent directory of `path`, even if `path` is a bare file name, `.` or `..`.
 fn parent(path: &Path) -> PathBuf {
     if path.file_name().is_none() {
         return path.join("..");
@@ -151,17 +155,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn from_db_finds_checksums_from_any_working_directory() {
-        for (db, member) in
+    fn checksum_path_is_derived_from_relative_db_path() {
+        for (db_path, member_dir) in
             [("m/snap/db", "m"), ("snap/db", "."), ("db", "./.."), ("../db", "../..")]
         {
-            let checksums = DataDir::from_db(Path::new(db)).checksums();
-            assert_eq!(checksums, Path::new(member).join("mainstay/pages"));
+            let checksums_path = DataDir::from_db(Path::new(db_path)).checksums();
+            assert_eq!(checksums_path, Path::new(member_dir).join("mainstay/pages"));
         }
     }
 
     #[test]
-    fn received_db_index_accepts_only_canonical_names() {
+    fn received_snapshot_file_name_parses_only_in_canonical_form() {
         assert_eq!(DataDir::received_db_index("000000000000001f.snap.db"), Some(Index(31)));
         for name in ["1f.snap.db", "000000000000001F.snap.db", "000000000000001f.snap", "db"] {
             assert_eq!(DataDir::received_db_index(name), None, "{name}");

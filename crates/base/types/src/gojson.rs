@@ -2,7 +2,7 @@
 //!
 //! `encoding/json` escapes `<`, `>`, `&`, U+2028 and U+2029 inside strings, and `serde_json` does
 //! not. Otherwise their compact forms are equal (since Go 1.22 also for `\b` and `\f`). Members
-//! compare rows and snapshots byte for byte, so the difference matters.
+//! compare database values and snapshots byte for byte, so Mainstay must escape exactly like Go.
 
 use std::io;
 

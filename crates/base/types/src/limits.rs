@@ -2,10 +2,19 @@
 //!
 //! "(etcd)" marks a value taken from upstream, on which clients rely. "(Mainstay)" marks a value
 //! chosen for this project. The name of a size or time limit includes its unit.
+//!
+//! The comments use these terms (see docs/glossary.md):
+//! - A *call* is one gRPC or HTTP request, and a *shard* is a thread that serves client calls.
+//! - A *memory reservation* is a portion of the memory budget that all clients share.
+//! - A connection is *untrusted* until its client has authenticated or, if authentication is
+//!   disabled, has sent one complete request.
+//! - The *disk reserve* is a preallocated file whose space is released when the disk is full.
+//! - The *archive* is the continuous backup, which stores Raft entries in *log objects*.
+//! - *Insight* collects the statistics for reports on traffic, slow requests and cluster events.
 
 use std::time::Duration;
 
-/// Size of a WAL segment before it is cut: 64,000,000 bytes (etcd, `wal.SegmentSizeBytes`).
+/// Size of a WAL segment, after which a new one is started (etcd, `wal.SegmentSizeBytes`).
 pub const WAL_SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 /// Maximum size of a WAL record when reading, enough for a whole segment plus the
 /// largest request (Mainstay).
@@ -23,14 +32,14 @@ pub const TXN_DEPTH_MAX: usize = TXN_OPS_DEFAULT + 1;
 
 /// Maximum lease TTL in seconds (etcd).
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// Maximum number of leases revoked in one run. Upstream does two runs per second (etcd,
-/// `leaseRevokeRate` / 2).
+/// Maximum number of expired leases revoked per expiry check. Upstream checks twice per second
+/// (etcd, `leaseRevokeRate` / 2).
 pub const LEASE_REVOKES_PER_RUN: usize = 500;
 /// Maximum number of lease checkpoints in one log entry (etcd, `maxLeaseCheckpointBatchSize`).
 pub const LEASE_CHECKPOINTS_PER_ENTRY: usize = 1000;
-/// Maximum number of checkpoint entries that a leader proposes every half second. Upstream
-/// allows 500 (`leaseCheckpointRate`), but waits for each one. Mainstay does not wait, and
-/// proposes at most 1 MiB.
+/// Maximum number of lease checkpoint entries that a leader proposes every half second. Upstream
+/// allows 500 (`leaseCheckpointRate`), but waits for each one. Mainstay does not wait, so it uses a
+/// lower limit that amounts to at most 1 MiB.
 pub const LEASE_CHECKPOINT_ENTRIES_PER_RUN: usize = 50;
 
 /// Maximum revision accepted from a database (Mainstay). Normal operation never reaches it, so a
@@ -54,7 +63,7 @@ pub const SNAPSHOT_CATCHUP_ENTRIES_DEFAULT: u64 = 5_000;
 /// Maximum number of committed but unapplied entries before proposals are refused (etcd,
 /// `maxGapBetweenApplyAndCommitIndex`).
 pub const APPLY_BACKLOG_ENTRIES_MAX: u64 = 5_000;
-/// Maximum number of unconfirmed ReadIndex rounds before a leader drops new ones (Mainstay).
+/// Maximum number of unconfirmed ReadIndex requests before a leader drops new ones (Mainstay).
 pub const READS_UNCONFIRMED_MAX: usize = 65_536;
 /// Maximum number of proposals queued for the consensus thread (Mainstay).
 pub const PROPOSALS_WAITING_MAX: usize = 16_384;
@@ -67,21 +76,21 @@ pub const CONNECTION_BYTES: usize = 48 << 10;
 pub const CALL_BYTES: usize = 12 << 10;
 /// Memory used by a watcher, excluding its keys (measured, rounded up).
 pub const WATCHER_BYTES: usize = 512;
-/// Messages up to this size count as part of their call and need no memory reservation (Mainstay).
+/// Messages up to this size are covered by [`CALL_BYTES`] and reserve no extra memory (Mainstay).
 pub const SMALL_MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Maximum memory reserved for a message of unknown length (Mainstay). A longer message is
 /// accounted for once it is complete.
 pub const UNKNOWN_LENGTH_BYTES_MAX: usize = 8 << 20;
 /// Memory reservations up to this size may overtake larger ones in the queue (Mainstay).
 pub const SMALL_RESERVATION_BYTES_MAX: usize = 64 << 10;
-/// Bytes that an untrusted connection may send without a memory reservation, counted until the
-/// connection becomes idle (Mainstay).
+/// Bytes that a client may send before it has authenticated, without having to reserve memory for
+/// them. They are counted until the connection becomes idle (Mainstay).
 pub const UNTRUSTED_GUARANTEED_BYTES: usize = 32 << 10;
 /// Maximum number of calls per connection that may be reset before the server has seen them
 /// (Mainstay). Even well-behaved clients reset many calls when the server pauses.
 pub const RESET_CALLS_MAX: usize = 32_768;
 
-/// Memory overhead per log entry or row, which counts toward the limits below (Mainstay).
+/// Memory overhead per log entry or database row, which counts toward the limits below (Mainstay).
 pub const ITEM_OVERHEAD_BYTES: u64 = 128;
 /// Maximum bytes of in-flight client proposals per member, beyond which clients wait (Mainstay).
 /// Including abandoned proposals, up to twice as many bytes may be queued for Raft.
@@ -159,6 +168,7 @@ pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 pub const STALL_SECONDS_MAX: u64 = 5;
 /// A client is stalled unless it sends this many bytes, one HTTP/2 frame, within
 /// [`STALL_SECONDS_MAX`] (Mainstay).
+// RENAME PROGRESS_BYTES=CLIENT_PROGRESS_BYTES_MIN
 pub const PROGRESS_BYTES: usize = 16 << 10;
 /// Time limit for a TLS handshake in seconds (etcd 3.7.1, CVE-2026-73500).
 pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
@@ -166,8 +176,8 @@ pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
 pub const HEADER_SECONDS_MAX: u64 = 300;
 /// Maximum number of header fields in an HTTP/1 request (Mainstay; Go limits only their size).
 pub const HEADER_FIELDS_MAX: usize = 1_024;
-/// Number of connections that a listener accepts beyond its limit (Mainstay). Health probes among
-/// them are served, while the others wait.
+/// Number of connections that a listener accepts beyond its limit (Mainstay). They are served if
+/// they turn out to be health probes, and have to wait otherwise.
 pub const SPARE_CONNECTIONS: usize = 16;
 /// Connection limit of the metrics listeners when file descriptors are scarce (Mainstay).
 pub const METRICS_CONNECTIONS_MIN: u64 = 16;
@@ -195,7 +205,7 @@ pub const PEER_CONNECTIONS_MIN: u64 = 64;
 /// Limit on incoming peer connections when file descriptors are plentiful (Mainstay). Each upstream
 /// member keeps up to 1,024 connections open to forward lease renewals.
 pub const PEER_CONNECTIONS_MAX: u64 = 8_192;
-/// Maximum number of shards. Below this limit, there is one per CPU (Mainstay).
+/// Maximum number of threads that serve clients. Below this limit, there is one per CPU (Mainstay).
 pub const SHARDS_MAX: usize = 16;
 /// Maximum number of threads for client TLS handshakes (Mainstay).
 pub const ACCEPT_THREADS_MAX: usize = 8;
@@ -218,7 +228,7 @@ pub fn max_query_connections(fd_limit: u64) -> u64 {
 pub const UNTRUSTED_HEADERS_FACTOR: usize = 64;
 /// Maximum number of HTTP/2 frames read from a connection before serving others (Mainstay).
 pub const FRAMES_PER_POLL_MAX: usize = 128;
-/// Maximum estimated size of a range response that a shard builds on its own thread (Mainstay).
+/// Maximum estimated size of a range response that is built on the connection's thread (Mainstay).
 pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
 /// Building a response of at least this size requires a concurrency permit (Mainstay).
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
@@ -228,7 +238,7 @@ pub const CHUNKED_RANGE_BYTES_MIN: usize = 4 << 20;
 /// Maximum number of keys read at a time for a chunked range response (Mainstay). Each key may
 /// keep a page in memory.
 pub const RANGE_CHUNK_KEYS_MAX: usize = 2_048;
-/// Maximum number of keys in a range that a shard reads on its own thread (Mainstay).
+/// Maximum number of keys in a range that is read on the connection's thread (Mainstay).
 pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 
 /// Space in the last WAL segment that is set aside for deletions, compactions and alarms when the
@@ -236,8 +246,8 @@ pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// A disk is considered full if allocating this many bytes fails (Mainstay).
 pub const DISK_FULL_BYTES: u64 = 1 << 20;
-/// Free disk space that optional files must leave. A WAL without a disk reserve also requires this
-/// much when its last segment is almost full (Mainstay).
+/// Disk space that must remain free after writing an optional file. A WAL without a disk reserve
+/// also requires this much when its last segment is almost full (Mainstay).
 pub const DISK_HEADROOM_BYTES: u64 = 16 << 20;
 /// The disk reserve is at most the file system's size divided by this number (Mainstay).
 pub const RESERVE_DISK_DIVISOR: u64 = 16;
@@ -300,7 +310,7 @@ pub const PEER_SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 pub const PEER_SNAPSHOT_CHUNKS_WAITING_MAX: usize = 4;
 /// Target size of a write to a peer stream, which one message may overshoot (Mainstay).
 pub const PEER_STREAM_WRITE_BYTES: usize = 256 << 10;
-/// Maximum number of senders outside the known cluster that receive responses
+/// Maximum number of peers that this member responds to although they are not in its member list
 /// (Mainstay; etcd has no limit).
 pub const PEER_REMOTES_MAX: usize = 64;
 /// Maximum size of a response from a peer (etcd's limit for `/leases`).
@@ -330,8 +340,9 @@ pub const DNS_SEARCH_MAX: usize = 6;
 pub const PEER_INBOX_BYTES_MAX: usize = 256 << 20;
 
 /// Maximum bytes of forwarded proposals that a leader queues during a leadership
-/// transfer or while its backlog is full; more are dropped (Mainstay). It fits the
-/// proposal windows of four followers.
+/// transfer or while too many entries are unapplied; more are dropped (Mainstay). This is enough
+/// for all in-flight proposals of four followers.
+// RENAME PROPOSALS_HELD_BYTES_MAX=FORWARDED_PROPOSALS_BYTES_MAX
 pub const PROPOSALS_HELD_BYTES_MAX: u64 = 4 * PROPOSAL_WINDOW_BYTES;
 
 /// Maximum number of distinct values of one metric label (Mainstay).
@@ -363,7 +374,7 @@ pub const SIMPLE_TOKENS_MAX: usize = 100_000;
 pub const PASSWORDS_WAITING_MAX: usize = 65_536;
 /// Maximum number of password-checking threads. Below this limit, there is one per CPU (Mainstay).
 pub const PASSWORD_THREADS_MAX: usize = 16;
-/// Maximum bcrypt cost to which the duration of a failed login is padded (Mainstay).
+/// A failed login is delayed to take as long as a bcrypt check of at most this cost (Mainstay).
 pub const BCRYPT_PADDED_COST_MAX: u32 = 14;
 
 /// Maximum number of users whose last successful login is cached (Mainstay). The least recently
@@ -406,10 +417,11 @@ pub const ARCHIVE_OBJECT_BYTES: usize = 4 << 20;
 /// Maximum size of an archive log object when reading, both compressed and uncompressed (Mainstay).
 pub const ARCHIVE_OBJECT_BYTES_MAX: u64 = WAL_RECORD_BYTES_MAX + ARCHIVE_OBJECT_BYTES as u64;
 /// A member reads archive log objects of up to this size plus its `--max-request-bytes` (Mainstay).
+// RENAME ARCHIVE_MEMBER_BYTES_MAX=ARCHIVE_MEMBER_READ_BYTES_MAX
 pub const ARCHIVE_MEMBER_BYTES_MAX: u64 = 64 << 20;
-/// Target stored size of the log objects that are merged into one (Mainstay).
+/// Target size of an archive object that is created by merging smaller log objects (Mainstay).
 pub const ARCHIVE_MERGED_BYTES: u64 = 8 << 20;
-/// An archive is considered to be lagging if its restorable time is older than this (Mainstay).
+/// An archive is lagging if the latest time that it can restore is older than this (Mainstay).
 pub const ARCHIVE_LAG_SECONDS_MAX: u64 = 60;
 /// Maximum number of names listed from one archive directory (Mainstay).
 pub const ARCHIVE_NAMES_MAX: usize = 1_000_000;
@@ -435,10 +447,23 @@ pub const INSIGHT_CLIENTS_MAX: usize = 4_096;
 pub const INSIGHT_WRITERS_MAX: usize = 1 << 17;
 /// Maximum number of revisions per second for which a stripe records the writing client (Mainstay).
 pub const INSIGHT_WRITERS_WAITING_MAX: usize = 1 << 12;
-/// Retention tiers as `(period length in seconds, number of periods)` (Mainstay). They cover five
-/// minutes, an hour and a day.
-pub const INSIGHT_TIERS: [(i64, usize); 3] = [(1, 300), (10, 360), (300, 288)];
-/// Maximum total size of the rows stored for one period (Mainstay).
+
+/// One resolution at which traffic statistics are retained.
+#[derive(Clone, Copy, Debug)]
+pub struct RetentionTier {
+    /// The length of each time interval.
+    pub interval_seconds: i64,
+    /// The number of intervals that are retained.
+    pub interval_count: usize,
+}
+
+/// Retention of traffic statistics (Mainstay). The tiers cover five minutes, an hour and a day.
+pub const INSIGHT_TIERS: [RetentionTier; 3] = [
+    RetentionTier { interval_seconds: 1, interval_count: 300 },
+    RetentionTier { interval_seconds: 10, interval_count: 360 },
+    RetentionTier { interval_seconds: 300, interval_count: 288 },
+];
+/// Maximum size of the traffic statistics stored for one time interval (Mainstay).
 pub const INSIGHT_PERIOD_BYTES_MAX: usize = 10 << 10;
 /// Maximum number of slow requests to retain (Mainstay).
 pub const INSIGHT_SLOW_MAX: usize = 512;

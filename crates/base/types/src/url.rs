@@ -1,7 +1,7 @@
 //! Parses listener and member URLs according to etcd's rules.
 //!
-//! [`Url`] is a validated URL from the configuration. [`UrlOrigin`] is the part of a URL that a socket
-//! needs. Where etcd accepts a different syntax, callers build their own parser from
+//! [`Url`] is a validated URL from the configuration. [`UrlOrigin`] is the part of a URL that a
+//! socket needs. Where etcd accepts a different syntax, callers build their own parser from
 //! [`Scheme::split`], [`split_authority`] and [`split_host_port`].
 
 use std::fmt;
@@ -262,13 +262,25 @@ impl fmt::Display for UrlOrigin {
     }
 }
 
-/// Splits the text after `//` into the user, the host with its port, and the rest. The rest is
-/// empty, or begins with `/`, `?` or `#`.
-pub fn split_authority(text: &str) -> (Option<&str>, &str, &str) {
-    let (authority, rest) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
+/// The components of a URL after its `//`, from [`split_authority`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AuthorityParts<'a> {
+    /// The user name and password before the `@`, if any.
+    pub user_info: Option<&'a str>,
+    /// The host, including any port.
+    pub host_port: &'a str,
+    /// The rest of the URL, which is empty or begins with `/`, `?` or `#`.
+    pub suffix: &'a str,
+}
+
+/// Splits the text after a URL's `//` into its components, without validating them.
+pub fn split_authority(text: &str) -> AuthorityParts<'_> {
+    let (authority, suffix) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
     match authority.rsplit_once('@') {
-        Some((user, address)) => (Some(user), address, rest),
-        None => (None, authority, rest),
+        Some((user_info, host_port)) => {
+            AuthorityParts { user_info: Some(user_info), host_port, suffix }
+        }
+        None => AuthorityParts { user_info: None, host_port: authority, suffix },
     }
 }
 
@@ -297,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origin_parse_accepts_only_http_https_unix_and_unixs() {
+    fn url_origin_accepts_only_http_https_unix_and_unixs_schemes() {
         for url in
             ["http://127.0.0.1:0", "https://[::1]:2379", "unix://localhost:m1", "unixs:///run/e"]
         {
@@ -312,10 +324,12 @@ mod tests {
     }
 
     #[test]
-    fn split_authority_stops_at_path_or_query() {
-        assert_eq!(split_authority("h:1"), (None, "h:1", ""));
-        assert_eq!(split_authority("a@b@h:1/p@q"), (Some("a@b"), "h:1", "/p@q"));
-        assert_eq!(split_authority("h?a/b"), (None, "h", "?a/b"));
+    fn url_authority_ends_at_path_or_query() {
+        let make_parts =
+            |user_info, host_port, suffix| AuthorityParts { user_info, host_port, suffix };
+        assert_eq!(split_authority("h:1"), make_parts(None, "h:1", ""));
+        assert_eq!(split_authority("a@b@h:1/p@q"), make_parts(Some("a@b"), "h:1", "/p@q"));
+        assert_eq!(split_authority("h?a/b"), make_parts(None, "h", "?a/b"));
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::{fmt, str::FromStr};
 /// The etcd version that Mainstay is compatible with, and that all its binaries report.
 pub const ETCD_VERSION: Version = Version { major: 3, minor: 7, patch: 5 };
 
-/// The first patch release of each minor version that applies entries like 3.7.1. When
-/// authentication is enabled, Mainstay does not run in a cluster with older releases.
+/// For each minor version of etcd, the first release that applies log entries the same way as
+/// 3.7.1. If authentication is enabled, Mainstay does not run in a cluster with older releases.
 pub const MIN_COMPATIBLE_VERSIONS: [Version; 3] = [
     Version { major: 3, minor: 5, patch: 33 },
     Version { major: 3, minor: 6, patch: 14 },

@@ -10,7 +10,7 @@ use mainstay_types::{Index, MemberId, Term};
 #[derive(Debug)]
 pub enum Effect {
     /// Store the snapshot, entries and hard state in that order, send `then_send`, and then feed
-    /// [`Input::Persisted`](crate::Input::Persisted). These writes must not be reordered.
+    /// [`RaftInput::Persisted`](crate::RaftInput::Persisted). These writes must not be reordered.
     Persist {
         /// A snapshot that replaces the log and the state. It must be stored before the entries,
         /// and the state machine must load it before applying anything else.
@@ -22,7 +22,8 @@ pub enum Effect {
         hard_state: Option<HardState>,
         /// Whether the storage must be synced before the write is reported as persisted.
         must_sync: bool,
-        /// Identifies this write in [`Input::Persisted`](crate::Input::Persisted).
+        /// Identifies this write in [`RaftInput::Persisted`](crate::RaftInput::Persisted).
+        // RENAME mark=write_id
         mark: WriteId,
         /// Messages to send only after this write and all earlier ones are durable.
         then_send: Vec<Message>,
@@ -33,7 +34,7 @@ pub enum Effect {
     Apply(Vec<Entry>),
     /// Reads with context `ctx` or an earlier one may be served once `index` is applied.
     ReadReady {
-        /// The context of [`Input::ReadIndex`](crate::Input::ReadIndex).
+        /// The context of [`RaftInput::ReadIndex`](crate::RaftInput::ReadIndex).
         ctx: u64,
         /// The index that must be applied first.
         index: Index,
@@ -46,7 +47,7 @@ pub enum Effect {
         reason: RefuseReason,
     },
     /// Take a snapshot of the state, then feed
-    /// [`Input::SnapshotTaken`](crate::Input::SnapshotTaken).
+    /// [`RaftInput::SnapshotTaken`](crate::RaftInput::SnapshotTaken).
     TakeSnapshot {
         /// The last index applied.
         index: Index,
@@ -67,15 +68,17 @@ pub enum Effect {
         role: Role,
     },
     /// A follower needs a snapshot: create one and feed
-    /// [`Input::SnapshotReady`](crate::Input::SnapshotReady). Always finish by feeding
-    /// [`Input::SnapshotSent`](crate::Input::SnapshotSent), even after a failure.
+    /// [`RaftInput::SnapshotReady`](crate::RaftInput::SnapshotReady). Always finish by feeding
+    /// [`RaftInput::SnapshotSent`](crate::RaftInput::SnapshotSent), even after a failure.
     SendSnapshot {
         /// The follower that needs the snapshot.
         to: MemberId,
     },
-    /// Read entries from the log files, then feed [`Input::LogRead`](crate::Input::LogRead).
+    /// Read entries from the log files, then feed
+    /// [`RaftInput::LogRead`](crate::RaftInput::LogRead).
     ReadLog(LogRead),
     /// This leader is too slow and is transferring leadership. The runtime should log this.
+    // RENAME HandingOver=TransferringLeadership
     HandingOver {
         /// The voter that should become the leader.
         to: MemberId,

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use mainstay_raft::{Message, MessageKind, PeerStatus, Raft, Role};
 use mainstay_types::{Index, MemberId};
 
-/// Adds this member's report to its heartbeat responses.
-pub(crate) fn add_report(messages: &mut [Message], applied: Index, is_disk_full: bool) {
+/// Adds this member's applied index and disk status to its heartbeat responses.
+pub(crate) fn add_health_report(messages: &mut [Message], applied: Index, is_disk_full: bool) {
     for message in messages.iter_mut().filter(|message| message.kind == MessageKind::HeartbeatResp)
     {
         message.index = applied.next();
@@ -28,16 +28,18 @@ struct FollowerReport {
     received_at: u64,
 }
 
-/// Measures how long another voter has been ahead of the leader's own disk or applier.
+/// Measures how long the leader has lagged behind another voter in storing or applying entries.
 #[derive(Debug, Default)]
 struct LeaderLag {
     /// The entry that the leader must persist, and apply if committed, to count as caught up.
     target_index: Index,
-    /// The index that a voter must have stored to count as ahead. It is raised once, after half
-    /// an election timeout, because some members may finish one more write when storage stalls
-    /// for all of them.
+    /// The index that a voter must have stored to count as ahead of the leader.
+    ///
+    /// When storage stalls for all members, some may still finish one more write. They would be no
+    /// better as leaders, so this index is raised to the end of the log after half an election
+    /// timeout.
     required_match: Index,
-    /// The number of ticks during which a voter was ahead.
+    /// The number of ticks during which a voter was ahead of the leader.
     ticks: u64,
 }
 
@@ -53,7 +55,7 @@ pub(crate) struct FollowerMonitor {
     /// Whether electing the successor might have to wait for this leader's slow disk, because the
     /// other responsive voters do not form a quorum. This is not certain: an unresponsive voter
     /// may be partitioned from this leader only.
-    transfer_may_need_disk: bool,
+    election_may_need_leader_disk: bool,
 }
 
 impl FollowerMonitor {
@@ -72,13 +74,13 @@ impl FollowerMonitor {
     /// Advances the clock by one tick. Returns a successor if this leader's disk or applier has
     /// lagged behind another voter for an election timeout.
     ///
-    /// Heartbeats depend on neither the disk nor the applier, so Raft would keep such a leader.
+    /// Raft alone would never replace such a leader, because it still sends heartbeats on time.
     pub(crate) fn tick(&mut self, raft: &Raft) -> Option<MemberId> {
         self.now += 1;
         self.reports.retain(|_, report| self.now <= report.received_at + self.election_ticks);
 
         let status = raft.status();
-        self.transfer_may_need_disk &= status.transferee.is_some();
+        self.election_may_need_leader_disk &= status.transferee.is_some();
         if status.role != Role::Leader {
             self.leader_since = self.now;
             self.lag = LeaderLag::default();
@@ -99,7 +101,8 @@ impl FollowerMonitor {
             self.lag.required_match = status.last;
         }
 
-        // Writes are blocked during a transfer, so retry only every other election timeout.
+        // Start the first transfer after one election timeout. Writes are blocked during a
+        // transfer, so retry only after every two further election timeouts.
         if self.lag.ticks % (2 * self.election_ticks) != self.election_ticks {
             return None;
         }
@@ -107,7 +110,7 @@ impl FollowerMonitor {
         let responsive_voters =
             voters(raft).filter(|voter| self.reports.contains_key(&voter.id)).count();
         let is_disk_lagging = status.durable < self.lag.required_match;
-        self.transfer_may_need_disk =
+        self.election_may_need_leader_disk =
             is_disk_lagging && responsive_voters <= voters(raft).count() / 2;
         Some(successor)
     }
@@ -116,7 +119,7 @@ impl FollowerMonitor {
     /// disk. The request is encoded in the `reject` field of `TimeoutNow`.
     pub(crate) fn request_pre_vote_on_transfer(&self, messages: &mut [Message]) {
         let is_transfer = |message: &Message| message.kind == MessageKind::TimeoutNow;
-        if self.transfer_may_need_disk {
+        if self.election_may_need_leader_disk {
             // Send `TimeoutNow` last, because a heartbeat after it would cancel the pre-vote.
             messages.sort_by_key(is_transfer);
             for message in messages.iter_mut().filter(|message| is_transfer(message)) {
@@ -141,7 +144,11 @@ impl FollowerMonitor {
 
     /// Returns whether a quorum depends on a voter whose disk is full, because too few responsive
     /// voters have free space. Returns `None` if this member is not the leader or cannot tell yet.
-    pub(crate) fn needs_full_disk(&self, raft: &Raft, is_disk_full: bool) -> Option<bool> {
+    pub(crate) fn quorum_depends_on_full_disk(
+        &self,
+        raft: &Raft,
+        is_disk_full: bool,
+    ) -> Option<bool> {
         let local_id = raft.status().id;
         let has_full_disk = |voter: PeerStatus| {
             if voter.id == local_id {
@@ -150,20 +157,20 @@ impl FollowerMonitor {
                 self.reports.get(&voter.id).map(|report| report.is_disk_full)
             }
         };
-        let disks: Vec<Option<bool>> = voters(raft).map(has_full_disk).collect();
-        let count_disks = |state| disks.iter().filter(|disk| **disk == state).count();
+        let disk_full_flags: Vec<Option<bool>> = voters(raft).map(has_full_disk).collect();
+        let count_disks = |state| disk_full_flags.iter().filter(|disk| **disk == state).count();
 
-        let healthy_count = count_disks(Some(false));
-        if healthy_count > disks.len() / 2 {
+        let healthy_disk_count = count_disks(Some(false));
+        if healthy_disk_count > disk_full_flags.len() / 2 {
             return Some(false);
         }
 
         // A new leader allows one election timeout for missing reports to arrive.
-        let full_count = count_disks(Some(true));
-        let unknown_count = count_disks(None);
-        let is_conclusive =
-            unknown_count == 0 || self.now > self.leader_since + self.election_ticks;
-        (full_count > 0 && is_conclusive).then_some(true)
+        let full_disk_count = count_disks(Some(true));
+        let missing_report_count = count_disks(None);
+        let has_waited_for_reports =
+            missing_report_count == 0 || self.now > self.leader_since + self.election_ticks;
+        (full_disk_count > 0 && has_waited_for_reports).then_some(true)
     }
 }
 
@@ -172,8 +179,9 @@ fn voters(raft: &Raft) -> impl Iterator<Item = PeerStatus> {
     raft.peers().into_iter().filter(|peer| !peer.is_learner)
 }
 
-/// Returns whether a leadership transfer could leave the only other voter without a quorum. This
-/// happens while the leader is being removed: only a leader can announce the removal's commit.
-pub(crate) fn transfer_strands_last_voter(raft: &Raft) -> bool {
+/// Returns whether the leader of a two-voter cluster is being removed. It must not transfer
+/// leadership then: only a leader can announce that the removal is committed, and without that
+/// announcement the remaining voter would be left without a quorum.
+pub(crate) fn is_removing_leader_of_two_voters(raft: &Raft) -> bool {
     voters(raft).count() == 2 && raft.has_pending_removal()
 }

@@ -10,8 +10,8 @@ pub enum RaftInput {
     /// A heartbeat interval has passed.
     Tick,
     /// The member was paused for an election timeout, so the leader may have changed. Proposals
-    /// are held for a tick to let a new leader's messages arrive, since they could be lost
-    /// otherwise.
+    /// are queued for a tick, so that a new leader's messages can arrive first. Proposals sent to
+    /// the former leader could be lost.
     Resumed,
     /// A peer's message has arrived. For `Snap`, the snapshot data must already be durable.
     Peer(Message),
@@ -72,6 +72,7 @@ pub enum RaftInput {
         /// The follower that the snapshot was meant for.
         to: MemberId,
         /// Whether the follower received the snapshot.
+        // RENAME ok=was_delivered
         ok: bool,
     },
     /// The response to [`Effect::ReadLog`](crate::Effect::ReadLog): consecutive entries, or none
@@ -79,8 +80,8 @@ pub enum RaftInput {
     LogRead(LogRead, Vec<Entry>),
     /// Whether this member's disk is full.
     DiskFull(bool),
-    /// Returns forwarded proposals that were never sent. No other member has seen them, so they
-    /// are safe to retry.
+    /// Proposals for the leader could not be sent. No other member has seen them, so they are safe
+    /// to retry.
     ReturnUnsent(Message),
     /// A message or the connection to the given peer was lost.
     Unreachable(MemberId),

@@ -7,7 +7,7 @@ use mainstay_raft::{
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
-use crate::followers::{FollowerMonitor, add_report, transfer_strands_last_voter};
+use crate::followers::{FollowerMonitor, add_health_report, is_removing_leader_of_two_voters};
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{ForwardedProposals, Proposal, WaitQueue};
 use crate::read_requests::ReadRequests;
@@ -21,7 +21,7 @@ pub struct RaftMemoryUsage {
     pub applied: u64,
     /// Entries that are not applied yet.
     pub unapplied: u64,
-    /// Local proposals that are waiting for a leader or for space in the backlog.
+    /// Local proposals that are waiting for a leader, or for earlier entries to be applied.
     pub proposals: u64,
 }
 
@@ -80,9 +80,9 @@ impl RaftNode {
         config: RaftNodeConfig,
         hard_state: HardState,
         conf_state: ConfState,
-        start: InitialRaftLog,
+        initial_log: InitialRaftLog,
     ) -> Result<RaftNode, RaftStartError> {
-        let raft = Raft::new(config.raft.clone(), hard_state, conf_state, start)?;
+        let raft = Raft::new(config.raft.clone(), hard_state, conf_state, initial_log)?;
         Ok(RaftNode::with_raft(config, raft))
     }
 
@@ -100,10 +100,9 @@ impl RaftNode {
     }
 
     fn with_raft(config: RaftNodeConfig, raft: Raft) -> RaftNode {
-        let applied = raft.status().applied;
-        let (applied_bytes, _) = raft.log_bytes();
+        let applied_index = raft.status().applied;
         let mut node = RaftNode {
-            policy: SnapshotPolicy::new(&config, applied, applied_bytes),
+            policy: SnapshotPolicy::new(&config, applied_index, raft.applied_bytes()),
             local_queue: WaitQueue::new(config.proposals_waiting_bytes),
             forwarded_queue: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
             proposals_wait_until: 0,
@@ -113,7 +112,7 @@ impl RaftNode {
             raft,
             config,
             now: 0,
-            applied,
+            applied: applied_index,
             forward_failures: None,
             pending_read: None,
             newest_read_ctx: 0,
@@ -123,7 +122,7 @@ impl RaftNode {
             pending_effects: Vec::new(),
         };
 
-        node.campaign_if_alone();
+        node.campaign_if_only_voter();
         node
     }
 
@@ -137,12 +136,12 @@ impl RaftNode {
     /// Processes an input. The next [`RaftNode::flush`] returns the resulting effects.
     ///
     /// # Panics
-    /// Panics if the context of an [`RaftInput::ReadIndex`] does not increase, or if Raft cannot apply
-    /// the change in an [`RaftInput::ConfChangeApplied`].
+    /// Panics if the context of a [`RaftInput::ReadIndex`] does not increase, or if Raft cannot
+    /// apply the change in a [`RaftInput::ConfChangeApplied`].
     pub fn feed(&mut self, input: RaftInput) {
         match input {
             RaftInput::Tick => self.tick(),
-            // Wait two ticks, because the first one is overdue and arrives immediately.
+            // Wait two ticks: after a pause, the first tick is overdue and arrives immediately.
             RaftInput::Resumed if !self.is_lone_leader() => {
                 self.proposals_wait_until = self.now + 2
             }
@@ -152,7 +151,8 @@ impl RaftNode {
             RaftInput::ProposeAsLeader { id, term, data } => {
                 let status = self.raft.status();
                 let is_stable_leader = status.role == Role::Leader && status.transferee.is_none();
-                if is_stable_leader && status.term == term && !self.has_too_many_unapplied() {
+                if is_stable_leader && status.term == term && !self.has_too_many_unapplied_entries()
+                {
                     self.propose_now(id, Proposal::Data(data));
                 }
             }
@@ -160,7 +160,7 @@ impl RaftNode {
                 self.propose(id, Proposal::Change(change))
             }
             RaftInput::ReadIndex(ctx) => self.start_read(ctx),
-            RaftInput::Persisted(mark) => self.raft.report_persisted(mark),
+            RaftInput::Persisted(write_id) => self.raft.report_persisted(write_id),
             RaftInput::Applied(index) => self.on_applied(index),
             RaftInput::ConfChangeApplied { index, change } => {
                 self.on_conf_change_applied(index, change)
@@ -173,20 +173,21 @@ impl RaftNode {
                 // Raft may no longer need the snapshot. `SnapshotSent` follows either way.
                 self.raft.send_snapshot(to, snapshot);
             }
-            RaftInput::SnapshotSent { to, ok } => {
-                self.policy.on_send_finished(to, ok, self.now);
+            RaftInput::SnapshotSent { to, ok: was_delivered } => {
+                self.policy.on_snapshot_send_finished(to, was_delivered, self.now);
                 let election_ticks = u64::from(self.config.raft.election_tick);
-                let should_report = self.snapshot_backoff.record(to, ok, self.now, election_ticks);
+                let should_report =
+                    self.snapshot_backoff.record(to, was_delivered, self.now, election_ticks);
                 if should_report {
-                    self.raft.report_snapshot(to, ok);
+                    self.raft.report_snapshot(to, was_delivered);
                 }
             }
-            RaftInput::LogRead(read, entries) => self.raft.send_read_entries(read, entries),
+            RaftInput::LogRead(read, entries) => self.raft.send_entries_from_storage(read, entries),
             RaftInput::DiskFull(is_full) => self.is_disk_full = is_full,
-            RaftInput::ReturnUnsent(message) => self.retry_unsent(message),
+            RaftInput::ReturnUnsent(message) => self.retry_unsent_proposals(message),
             RaftInput::Unreachable(peer) => self.raft.report_unreachable(peer),
             RaftInput::PeerExited(peer) => self.raft.report_peer_exited(peer),
-            RaftInput::TransferLeader(_) if transfer_strands_last_voter(&self.raft) => {}
+            RaftInput::TransferLeader(_) if is_removing_leader_of_two_voters(&self.raft) => {}
             RaftInput::TransferLeader(to) => self.raft.transfer_leader(to),
             RaftInput::Campaign => self.raft.campaign(),
         }
@@ -194,7 +195,7 @@ impl RaftNode {
 
     /// Appends the effects of all inputs since the last flush to `effects`.
     pub fn flush(&mut self, effects: &mut Vec<Effect>) {
-        self.propose_queued();
+        self.submit_queued_proposals();
         self.retry_read_index();
         effects.append(&mut self.pending_effects);
         if !self.raft.has_output() {
@@ -203,7 +204,7 @@ impl RaftNode {
 
         let output = self.raft.take_output();
         if let Some(soft_state) = output.soft_state {
-            self.report_leader(soft_state, effects);
+            self.report_leader_change(soft_state, effects);
         }
         self.push_effects(output, effects);
     }
@@ -211,8 +212,8 @@ impl RaftNode {
     fn push_effects(&mut self, mut output: RaftOutput, effects: &mut Vec<Effect>) {
         let needs_persist = output.needs_storage();
         if !output.messages.is_empty() {
-            add_report(&mut output.messages, self.applied, self.is_disk_full);
-            self.raft.add_term_start(&mut output.messages);
+            add_health_report(&mut output.messages, self.applied, self.is_disk_full);
+            self.raft.add_term_start_to_heartbeats(&mut output.messages);
             self.followers.request_pre_vote_on_transfer(&mut output.messages);
             effects.push(Effect::Send(output.messages));
         }
@@ -240,12 +241,12 @@ impl RaftNode {
 
         effects.extend(output.log_read_requests.into_iter().map(Effect::ReadLog));
         for to in output.snapshot_requests {
-            self.policy.on_send_started(to);
+            self.policy.on_snapshot_send_started(to);
             effects.push(Effect::SendSnapshot { to });
         }
     }
 
-    fn report_leader(&mut self, state: SoftState, effects: &mut Vec<Effect>) {
+    fn report_leader_change(&mut self, state: SoftState, effects: &mut Vec<Effect>) {
         let leader = state.leader.map(|leader| (leader, state.term));
         if leader == self.last_reported_leader {
             return;
@@ -262,22 +263,22 @@ impl RaftNode {
         self.raft.tick();
         self.policy.tick(self.now);
 
-        for to in self.snapshot_backoff.take_due(self.now) {
+        for to in self.snapshot_backoff.take_failures_to_report(self.now) {
             self.raft.report_snapshot(to, false);
         }
 
         if let Some(to) = self.followers.tick(&self.raft)
-            && !transfer_strands_last_voter(&self.raft)
+            && !is_removing_leader_of_two_voters(&self.raft)
         {
             self.raft.transfer_leader(to);
             self.pending_effects.push(Effect::HandingOver { to });
         }
 
         // Drop the proposals that have timed out.
-        while let Some((id, _)) = self.local_queue.pop_expiring_by(self.now) {
-            self.refuse_waiting(id);
+        while let Some((id, _)) = self.local_queue.pop_if_expired_at(self.now) {
+            self.refuse_queued_proposal(id);
         }
-        while self.forwarded_queue.pop_expiring_by(self.now).is_some() {}
+        while self.forwarded_queue.pop_if_expired_at(self.now).is_some() {}
 
         if let Some(pending_read) = self.pending_read
             && self.now >= pending_read.requested_at + self.config.read_retry_ticks
@@ -287,10 +288,10 @@ impl RaftNode {
     }
 
     fn step(&mut self, message: Message) {
-        // Queue forwarded proposals, or their clients would time out after every leadership
-        // transfer: a former leader learns who succeeded it only shortly after stepping down.
+        // Queue forwarded proposals instead of letting Raft drop them. After a leadership transfer,
+        // the former leader briefly knows no leader, and their clients would otherwise time out.
         if message.kind == MessageKind::Prop && self.must_queue_proposal() {
-            return self.queue_forwarded(message, self.now);
+            return self.queue_forwarded_proposals(message, self.now);
         }
 
         if message.kind == MessageKind::HeartbeatResp && message.term == self.raft.status().term {
@@ -320,7 +321,7 @@ impl RaftNode {
 
     /// Queues unsent proposals until the leader changes or the next tick, by which time the
     /// leader may be known to be down. Upstream drops such proposals, so their clients time out.
-    fn retry_unsent(&mut self, message: Message) {
+    fn retry_unsent_proposals(&mut self, message: Message) {
         if message.kind != MessageKind::Prop || message.from != self.config.raft.id {
             return;
         }
@@ -337,11 +338,11 @@ impl RaftNode {
 
         // After the timeout, the clients have given up and their proposals must not take effect.
         if now < first_tick + timeout_ticks {
-            self.queue_forwarded(message, now + 1);
+            self.queue_forwarded_proposals(message, now + 1);
         }
     }
 
-    fn queue_forwarded(&mut self, message: Message, retry_at: u64) {
+    fn queue_forwarded_proposals(&mut self, message: Message, retry_at: u64) {
         let from = message.from;
         let proposals = ForwardedProposals { message, retry_at };
         let bytes = proposals.memory_bytes();
@@ -354,14 +355,15 @@ impl RaftNode {
 
     /// Returns whether Raft can accept a local proposal now.
     fn can_propose(&self) -> bool {
-        self.can_accept_forwarded() && !self.raft.is_backlog_full()
+        self.can_accept_forwarded_proposal() && !self.raft.is_backlog_full()
     }
 
-    /// Returns whether Raft can accept a forwarded proposal now. The backlog matters only on the
-    /// leader, since any other member just forwards the proposal again.
-    fn can_accept_forwarded(&self) -> bool {
-        let is_full = |leader| leader == self.config.raft.id && self.raft.is_backlog_full();
-        self.raft.leader().is_some_and(|leader| !is_full(leader))
+    /// Returns whether Raft can accept a forwarded proposal now. The limit on unapplied entries
+    /// matters only on the leader, since any other member just forwards the proposal again.
+    fn can_accept_forwarded_proposal(&self) -> bool {
+        let Some(leader) = self.raft.leader() else { return false };
+        let is_overloaded_leader = leader == self.config.raft.id && self.raft.is_backlog_full();
+        !is_overloaded_leader
             && !self.raft.is_transferring()
             && self.now >= self.proposals_wait_until
     }
@@ -371,25 +373,25 @@ impl RaftNode {
     fn must_queue_proposal(&self) -> bool {
         !self.can_propose()
             || self.local_queue.front().is_some()
-            || self.next_forwarded_expiry().is_some()
+            || self.next_forwarded_proposal_expiry().is_some()
     }
 
     /// Returns the expiry tick of the oldest forwarded proposals, if they are due for a retry.
-    fn next_forwarded_expiry(&self) -> Option<u64> {
+    fn next_forwarded_proposal_expiry(&self) -> Option<u64> {
         let (expires_at, proposals) = self.forwarded_queue.front()?;
-        let is_due =
+        let is_retry_due =
             proposals.retry_at <= self.now || self.raft.leader() != Some(proposals.message.to);
-        is_due.then_some(expires_at)
+        is_retry_due.then_some(expires_at)
     }
 
     /// Returns whether so many committed entries are unapplied that etcd would refuse proposals.
-    fn has_too_many_unapplied(&self) -> bool {
+    fn has_too_many_unapplied_entries(&self) -> bool {
         self.raft.commit_index().0.saturating_sub(self.applied.0) > self.config.apply_backlog_max
     }
 
     fn propose(&mut self, id: u64, proposal: Proposal) {
-        if self.has_too_many_unapplied() {
-            return self.refuse(id, RefuseReason::ApplyBacklog);
+        if self.has_too_many_unapplied_entries() {
+            return self.refuse_proposal(id, RefuseReason::ApplyBacklog);
         }
         if !self.must_queue_proposal() {
             return self.propose_now(id, proposal);
@@ -398,7 +400,7 @@ impl RaftNode {
         let bytes = proposal.memory_bytes();
         let expires_at = self.now + self.config.proposal_timeout_ticks;
         if !self.local_queue.push((id, proposal), bytes, expires_at) {
-            self.refuse_waiting(id);
+            self.refuse_queued_proposal(id);
         }
     }
 
@@ -409,23 +411,23 @@ impl RaftNode {
         };
         match result {
             Ok(()) => {}
-            Err(ProposeError::NoLeader) => self.refuse(id, RefuseReason::NoLeader),
-            Err(error) => self.refuse(id, RefuseReason::Dropped(error)),
+            Err(ProposeError::NoLeader) => self.refuse_proposal(id, RefuseReason::NoLeader),
+            Err(error) => self.refuse_proposal(id, RefuseReason::Dropped(error)),
         }
     }
 
     /// Passes queued proposals to Raft, oldest first, for as long as it accepts them.
-    fn propose_queued(&mut self) {
-        while self.can_accept_forwarded() {
+    fn submit_queued_proposals(&mut self) {
+        while self.can_accept_forwarded_proposal() {
             // Both queues use the same timeout, so the proposal that expires first is the oldest.
-            let forwarded_expiry = self.next_forwarded_expiry();
+            let forwarded_expiry = self.next_forwarded_proposal_expiry();
             let cutoff_tick = forwarded_expiry.unwrap_or(u64::MAX);
             if self.can_propose()
-                && let Some((id, proposal)) = self.local_queue.pop_expiring_by(cutoff_tick)
+                && let Some((id, proposal)) = self.local_queue.pop_if_expired_at(cutoff_tick)
             {
                 self.propose_now(id, proposal);
             } else if let Some(expires_at) = forwarded_expiry
-                && let Some(proposals) = self.forwarded_queue.pop_expiring_by(expires_at)
+                && let Some(proposals) = self.forwarded_queue.pop_if_expired_at(expires_at)
             {
                 self.step_raft(proposals.message);
             } else {
@@ -435,12 +437,15 @@ impl RaftNode {
     }
 
     /// Refuses a proposal that timed out in the queue or did not fit into it.
-    fn refuse_waiting(&mut self, id: u64) {
-        let is_full = self.raft.is_backlog_full();
-        self.refuse(id, if is_full { RefuseReason::ApplyBacklog } else { RefuseReason::NoLeader });
+    fn refuse_queued_proposal(&mut self, id: u64) {
+        let is_backlog_full = self.raft.is_backlog_full();
+        self.refuse_proposal(
+            id,
+            if is_backlog_full { RefuseReason::ApplyBacklog } else { RefuseReason::NoLeader },
+        );
     }
 
-    fn refuse(&mut self, id: u64, reason: RefuseReason) {
+    fn refuse_proposal(&mut self, id: u64, reason: RefuseReason) {
         self.pending_effects.push(Effect::Refuse { id, reason });
     }
 
@@ -483,19 +488,19 @@ impl RaftNode {
         }
 
         self.applied = index;
-        let (bytes_before, _) = self.raft.log_bytes();
+        let previous_applied_bytes = self.raft.applied_bytes();
         self.raft.report_applied(index);
-        let (bytes_after, _) = self.raft.log_bytes();
+        let newly_applied_bytes = self.raft.applied_bytes() - previous_applied_bytes;
 
-        if self.policy.poll_snapshot(index, bytes_after - bytes_before) {
+        if self.policy.poll_snapshot(index, newly_applied_bytes) {
             self.pending_effects.push(Effect::TakeSnapshot { index });
         }
-        if let Some(to) = self.policy.poll_compaction(index) {
-            self.raft.compact(to);
+        if let Some(compaction_index) = self.policy.poll_compaction(index) {
+            self.raft.compact(compaction_index);
         }
         self.raft.evict_to_bytes(self.config.catchup_bytes);
 
-        self.campaign_if_alone();
+        self.campaign_if_only_voter();
     }
 
     fn on_conf_change_applied(&mut self, index: Index, change: ConfChange) {
@@ -505,16 +510,16 @@ impl RaftNode {
             return;
         }
 
-        // The state machine validates changes first. If Raft still cannot apply one, the two would
-        // permanently disagree about the membership.
+        // The state machine has already validated the change. If Raft still cannot apply it, the
+        // two would permanently disagree about the membership, so the member must stop.
         if let Err(error) = self.raft.apply_conf_change(change) {
             panic!("a committed configuration change does not fit: {error}");
         }
-        self.campaign_if_alone();
+        self.campaign_if_only_voter();
     }
 
     /// Campaigns immediately if this member is the only voter.
-    fn campaign_if_alone(&mut self) {
+    fn campaign_if_only_voter(&mut self) {
         if self.raft.is_only_voter() && self.raft.role() == Role::Follower {
             self.raft.campaign();
         }
@@ -526,9 +531,13 @@ impl RaftNode {
     }
 
     /// Returns the memory used by log entries and queued proposals.
+    // RENAME memory=memory_usage
     pub fn memory(&self) -> RaftMemoryUsage {
-        let (applied, unapplied) = self.raft.log_bytes();
-        RaftMemoryUsage { applied, unapplied, proposals: self.local_queue.bytes() }
+        RaftMemoryUsage {
+            applied: self.raft.applied_bytes(),
+            unapplied: self.raft.unapplied_bytes(),
+            proposals: self.local_queue.bytes(),
+        }
     }
 
     /// Returns whether this member must not vote yet, because it may have lost log data (see
@@ -540,7 +549,7 @@ impl RaftNode {
     /// Returns whether a quorum depends on a voter whose disk is full, because too few responsive
     /// voters have free space. Returns `None` if this member is not the leader or cannot tell yet.
     pub fn quorum_depends_on_full_disk(&self) -> Option<bool> {
-        self.followers.needs_full_disk(&self.raft, self.is_disk_full)
+        self.followers.quorum_depends_on_full_disk(&self.raft, self.is_disk_full)
     }
 
     /// Returns the oldest entry that the log files have to keep for followers.
@@ -558,7 +567,7 @@ impl RaftNode {
         self.raft.conf_state()
     }
 
-    /// Returns whether local proposals are waiting for a leader or for space in the backlog.
+    /// Returns whether local proposals are queued because Raft cannot accept them yet.
     pub fn has_waiting_proposals(&self) -> bool {
         self.local_queue.front().is_some()
     }

@@ -25,14 +25,15 @@ pub struct RaftNodeConfig {
     pub catchup_bytes: u64,
     /// Maximum number of committed but unapplied entries before proposals are refused.
     pub apply_backlog_max: u64,
-    /// Maximum bytes of proposals waiting for a leader or for space in the backlog.
+    /// Maximum bytes of local proposals that are queued until Raft can accept them.
     pub proposals_waiting_bytes: u64,
     /// How long a proposal may stay queued before it is refused.
     pub proposal_timeout_ticks: u64,
     /// How long a read may stay unconfirmed before it is retried (etcd: 500 ms).
     pub read_retry_ticks: u64,
-    /// How long the log is kept for the receiver of a snapshot, which needs the entries
-    /// after it (etcd: 30 s).
+    /// How long log compaction is paused after sending a snapshot, because the receiver needs the
+    /// entries that follow the snapshot (etcd: 30 s).
+    // RENAME compaction_hold_ticks=compaction_pause_ticks
     pub compaction_hold_ticks: u64,
     /// Offset added to read contexts on the wire. It should change at every startup, so that a
     /// response meant for an earlier run of this member cannot confirm a read.
@@ -44,7 +45,7 @@ impl RaftNodeConfig {
     pub fn new(id: MemberId) -> RaftNodeConfig {
         RaftNodeConfig {
             raft: RaftConfig {
-                count_reading_voter: true,
+                count_reader_in_quorum: true,
                 retry_elections_early: true,
                 sync_change_commits: true,
                 max_inflight_bytes: limits::RAFT_BACKLOG_BYTES_MAX,
@@ -74,21 +75,21 @@ pub(crate) struct SnapshotPolicy {
     /// Bytes of the entries that were applied since the last snapshot was requested.
     bytes_since_snapshot: u64,
     catchup_entries: u64,
-    hold_ticks: u64,
+    compaction_pause_ticks: u64,
     last_snapshot: Index,
     /// Whether a requested snapshot has not finished yet.
     is_taking_snapshot: bool,
     last_compaction: Index,
     /// Snapshot recipients, which block compaction until they have had time to fetch the entries
-    /// after the snapshot. The value is the tick at which the hold expires, or `None` while the
+    /// after the snapshot. The value is the tick at which the pause ends, or `None` while the
     /// snapshot is still in flight.
-    compaction_holds: BTreeMap<MemberId, Option<u64>>,
+    compaction_pauses: BTreeMap<MemberId, Option<u64>>,
 }
 
 impl SnapshotPolicy {
     pub(crate) fn new(
         config: &RaftNodeConfig,
-        applied: Index,
+        applied_index: Index,
         applied_bytes: u64,
     ) -> SnapshotPolicy {
         SnapshotPolicy {
@@ -96,21 +97,22 @@ impl SnapshotPolicy {
             bytes_since_snapshot: applied_bytes,
             snapshot_count: config.snapshot_count,
             catchup_entries: config.catchup_entries,
-            hold_ticks: config.compaction_hold_ticks,
+            compaction_pause_ticks: config.compaction_hold_ticks,
             last_snapshot: config.last_snapshot,
             is_taking_snapshot: false,
-            last_compaction: applied,
-            compaction_holds: BTreeMap::new(),
+            last_compaction: applied_index,
+            compaction_pauses: BTreeMap::new(),
         }
     }
 
     /// Counts `bytes` of newly applied entries, and returns whether to start a snapshot now.
-    pub(crate) fn poll_snapshot(&mut self, applied: Index, bytes: u64) -> bool {
+    pub(crate) fn poll_snapshot(&mut self, applied_index: Index, bytes: u64) -> bool {
         self.bytes_since_snapshot += bytes;
 
-        let is_due = applied.0.saturating_sub(self.last_snapshot.0) > self.snapshot_count
+        let is_snapshot_due = applied_index.0.saturating_sub(self.last_snapshot.0)
+            > self.snapshot_count
             || self.bytes_since_snapshot > self.snapshot_bytes;
-        let should_snapshot = is_due && !self.is_taking_snapshot;
+        let should_snapshot = is_snapshot_due && !self.is_taking_snapshot;
         if should_snapshot {
             self.is_taking_snapshot = true;
             self.bytes_since_snapshot = 0;
@@ -131,29 +133,34 @@ impl SnapshotPolicy {
     }
 
     /// If compaction is due, records it as done and returns the index to compact up to.
-    pub(crate) fn poll_compaction(&mut self, applied: Index) -> Option<Index> {
-        if applied.0 < self.last_compaction.0 + COMPACTION_INTERVAL_ENTRIES
-            || !self.compaction_holds.is_empty()
+    pub(crate) fn poll_compaction(&mut self, applied_index: Index) -> Option<Index> {
+        if applied_index.0 < self.last_compaction.0 + COMPACTION_INTERVAL_ENTRIES
+            || !self.compaction_pauses.is_empty()
         {
             return None;
         }
-        self.last_compaction = applied;
-        applied.0.checked_sub(self.catchup_entries).map(Index)
+        self.last_compaction = applied_index;
+        applied_index.0.checked_sub(self.catchup_entries).map(Index)
     }
 
-    pub(crate) fn on_send_started(&mut self, follower: MemberId) {
-        self.compaction_holds.insert(follower, None);
+    pub(crate) fn on_snapshot_send_started(&mut self, follower: MemberId) {
+        self.compaction_pauses.insert(follower, None);
     }
 
-    pub(crate) fn on_send_finished(&mut self, follower: MemberId, is_delivered: bool, now: u64) {
+    pub(crate) fn on_snapshot_send_finished(
+        &mut self,
+        follower: MemberId,
+        is_delivered: bool,
+        now: u64,
+    ) {
         if is_delivered {
-            self.compaction_holds.insert(follower, Some(now + self.hold_ticks));
+            self.compaction_pauses.insert(follower, Some(now + self.compaction_pause_ticks));
         } else {
-            self.compaction_holds.remove(&follower);
+            self.compaction_pauses.remove(&follower);
         }
     }
 
     pub(crate) fn tick(&mut self, now: u64) {
-        self.compaction_holds.retain(|_, expiry| expiry.is_none_or(|expiry| expiry > now));
+        self.compaction_pauses.retain(|_, expiry| expiry.is_none_or(|expiry| expiry > now));
     }
 }

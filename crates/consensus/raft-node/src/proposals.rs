@@ -83,7 +83,7 @@ impl<T> WaitQueue<T> {
     }
 
     /// Removes and returns the oldest item if it expires at or before `tick`.
-    pub(crate) fn pop_expiring_by(&mut self, tick: u64) -> Option<T> {
+    pub(crate) fn pop_if_expired_at(&mut self, tick: u64) -> Option<T> {
         let slot = self.slots.pop_front_if(|slot| slot.expires_at <= tick)?;
         self.bytes -= slot.bytes;
         Some(slot.item)

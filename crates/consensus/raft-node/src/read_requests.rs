@@ -29,7 +29,8 @@ impl ReadRequests {
     pub(crate) fn start_request(&mut self, ctx: u64) -> u64 {
         self.last_request_id += 1;
         if self.reads.back().is_none_or(|read| read.ctx != ctx) {
-            // A read that is dropped here is confirmed together with the new one.
+            // Evicting a read is harmless, because confirming the new read also confirms older
+            // ones.
             self.reads.truncate(TRACKED_READS_MAX - 1);
             self.reads.push_back(UnconfirmedRead { ctx, first_request_id: self.last_request_id });
         }
@@ -38,12 +39,13 @@ impl ReadRequests {
 
     /// Confirms the pending reads that started before the request, and returns the newest one.
     pub(crate) fn confirm(&mut self, request_id: u64) -> Option<u64> {
-        // Unknown IDs belong to an earlier run of this member.
+        // Ignore unknown IDs, which were issued before this member restarted.
         if request_id > self.last_request_id {
             return None;
         }
-        let count = self.reads.partition_point(|read| read.first_request_id <= request_id);
-        self.reads.drain(..count).next_back().map(|read| read.ctx)
+        let confirmed_count =
+            self.reads.partition_point(|read| read.first_request_id <= request_id);
+        self.reads.drain(..confirmed_count).next_back().map(|read| read.ctx)
     }
 }
 

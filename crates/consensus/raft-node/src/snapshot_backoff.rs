@@ -19,7 +19,8 @@ struct BackoffState {
     report_at: Option<u64>,
 }
 
-/// Backs off by reporting failures late: until then, Raft sends the follower no new snapshot.
+/// Delays snapshot retries by reporting failed transfers to Raft late. Raft sends a follower no new
+/// snapshot until it knows that the previous one has failed.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotBackoff(BTreeMap<MemberId, BackoffState>);
 
@@ -45,7 +46,7 @@ impl SnapshotBackoff {
     }
 
     /// Yields each follower whose failure is now due to be reported to Raft, once per failure.
-    pub(crate) fn take_due(&mut self, now: u64) -> impl Iterator<Item = MemberId> {
+    pub(crate) fn take_failures_to_report(&mut self, now: u64) -> impl Iterator<Item = MemberId> {
         self.0.iter_mut().filter_map(move |(follower, state)| {
             state.report_at.take_if(|tick| *tick <= now)?;
             Some(*follower)

@@ -71,7 +71,7 @@ pub(crate) struct ProgressTracker {
     pub(crate) window: Inflights,
 }
 
-/// The reason why a change is invalid.
+/// The reason why a configuration change is invalid.
 pub(crate) type ConfChangeError = &'static str;
 
 impl ProgressTracker {
@@ -119,7 +119,7 @@ impl ProgressTracker {
         }
     }
 
-    /// Returns the configuration after `change`.
+    /// Returns a copy of this tracker with `change` applied.
     pub(crate) fn with_change(
         &self,
         change: &ConfChangeV2,
@@ -131,7 +131,7 @@ impl ProgressTracker {
         } else if let Some(auto_leave) = change.enters_joint() {
             tracker.enter_joint(auto_leave, &change.changes, last_index)?;
         } else {
-            tracker.apply_simple(&change.changes, last_index)?;
+            tracker.apply_simple_change(&change.changes, last_index)?;
         }
 
         tracker.assert_invariants();
@@ -176,7 +176,7 @@ impl ProgressTracker {
         Ok(())
     }
 
-    fn apply_simple(
+    fn apply_simple_change(
         &mut self,
         changes: &[ConfChangeSingle],
         last_index: Index,
@@ -249,8 +249,8 @@ impl ProgressTracker {
     fn set_progress_role(&mut self, id: MemberId, is_learner: bool, last_index: Index) {
         let window = &self.window;
         let progress = self.progress.entry(id).or_insert_with(|| {
-            // Probing starts at the last entry. A new member counts as active, or a quorum check
-            // right after the change could depose the leader.
+            // Probing starts at the last entry. A new member counts as active, because otherwise
+            // a quorum check right after the change could make the leader step down.
             let mut progress = Progress::new(last_index.max(Index(1)), window.clone(), is_learner);
             progress.recent_active = true;
             progress

@@ -8,13 +8,13 @@ use mainstay_types::{Index, MemberId, Term};
 pub struct RaftConfig {
     /// The member's id; never [`MemberId::NONE`].
     pub id: MemberId,
-    /// The election timeout in ticks; must exceed `heartbeat_tick`. The actual timeout is drawn
-    /// between this number and twice this number.
+    /// The election timeout in ticks; must exceed `heartbeat_tick`. The actual timeout is chosen
+    /// randomly between this number and twice this number.
     pub election_tick: u32,
     /// Ticks between heartbeats, at least 1.
     pub heartbeat_tick: u32,
-    /// The last index that the state machine has applied. Entries up to here are not handed out
-    /// again.
+    /// The last index that the state machine has applied. Entries up to this index are not returned
+    /// as committed again.
     pub applied: Index,
     /// Maximum size of the entries in one append, in bytes. A single entry may exceed it.
     pub max_size_per_message: u64,
@@ -38,11 +38,11 @@ pub struct RaftConfig {
     /// Whether a leader responds to a forwarded read immediately if it forms a quorum with the
     /// requesting voter. etcd first sends a heartbeat to every member. See docs/design/reads.md for
     /// the proof.
-    pub count_reading_voter: bool,
+    pub count_reader_in_quorum: bool,
     /// Whether failed elections are retried within a few ticks. etcd waits for another election
     /// timeout, during which the cluster has no leader.
     ///
-    /// - After pre-votes without a majority, a member retries after as many ticks as there are
+    /// - If a pre-vote gets no majority, the member retries after as many ticks as there are
     ///   voters.
     /// - After a lost election, a member retries after one tick, plus one for each voter with a
     ///   smaller id.
@@ -50,15 +50,18 @@ pub struct RaftConfig {
     ///   pre-vote at the next tick.
     /// - The election timeout is shorter. To compensate, it is paused while the member persists its
     ///   vote, and a candidate doubles it after each election that times out.
-    /// - A member whose vote was slow to persist waits several times that long for a leader. A
-    ///   candidate then does not retry early.
+    /// - A member whose vote was slow to persist extends its election timeout by a multiple of the
+    ///   time that this took. If it is a candidate, it does not retry early.
     ///
     /// Except for the rules about persisting the vote, these require `pre_vote`: pre-votes do not
     /// change the term, and members with an active leader ignore them.
     pub retry_elections_early: bool,
-    /// Whether the commit of a configuration change is synced before the change is applied, and
-    /// before a leader announces it to its followers. A removed member stops, so a member that lost
-    /// the commit in a crash might never get a quorum of the old configuration.
+    /// Whether the commit index of a configuration change is synced before the change is applied,
+    /// and before a leader announces that index to its followers.
+    ///
+    /// Without the sync, a member could forget in a crash that a removal was committed. It would
+    /// then wait for a quorum of the old configuration, although the removed member has stopped.
+    // RENAME sync_change_commits=sync_conf_change_commits
     pub sync_change_commits: bool,
     /// The last term in which this member may have lost votes or acknowledged entries, because its
     /// log was damaged; 0 if nothing was lost. The member neither votes nor campaigns until its log
@@ -86,7 +89,7 @@ impl RaftConfig {
             check_quorum: true,
             pre_vote: true,
             step_down_on_removal: false,
-            count_reading_voter: false,
+            count_reader_in_quorum: false,
             retry_elections_early: false,
             sync_change_commits: false,
             lost_promises_until: Term(0),
@@ -141,18 +144,18 @@ pub enum RaftStartError {
 }
 
 impl RaftConfig {
-    /// Draws a random election timeout. It is at least `election_tick`, because peers withhold
+    /// Returns a random election timeout. It is at least `election_tick`, because peers withhold
     /// their votes for that long after they last heard from a leader.
     ///
-    /// With pre-vote, simultaneous campaigns do not waste a term. Half the spread used in the Raft
-    /// paper (section 9.3) is therefore enough, which shortens the wait for a new leader. A quarter
-    /// is enough if failed elections are retried early.
-    pub(crate) fn draw_election_timeout(&self, rng: &mut SplitMix64) -> u32 {
+    /// With pre-vote, simultaneous campaigns do not waste a term. The random range can therefore be
+    /// half as wide as in the Raft paper (section 9.3), which shortens the wait for a new leader.
+    /// If failed elections are retried early, the range is only a quarter as wide.
+    pub(crate) fn random_election_timeout(&self, rng: &mut SplitMix64) -> u32 {
         let mut random_below = |bound: u32| rng.below(u64::from(bound)) as u32;
         let timeout = self.election_tick;
         if self.pre_vote {
-            let spread_divisor = if self.retry_elections_early { 4 } else { 2 };
-            timeout + 1 + random_below(timeout.div_ceil(spread_divisor))
+            let jitter_divisor = if self.retry_elections_early { 4 } else { 2 };
+            timeout + 1 + random_below(timeout.div_ceil(jitter_divisor))
         } else {
             timeout + random_below(timeout)
         }

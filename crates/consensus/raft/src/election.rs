@@ -1,5 +1,8 @@
 //! Terms, votes and elections (Raft paper, 5.2 and 5.4.1; PreVote and CheckQuorum:
 //! Raft thesis, 9.6 and 6.2).
+//!
+//! A *vote sync* is the disk write that makes this member's vote durable. An *early campaign* is a
+//! pre-vote that starts before the election timeout has expired.
 
 use bytes::Bytes;
 use mainstay_types::{Index, MemberId, Term};
@@ -9,12 +12,13 @@ use crate::message::CAMPAIGN_TRANSFER;
 use crate::progress::Progress;
 use crate::quorum::VoteResult;
 use crate::raft::Raft;
-use crate::read::ReadRounds;
+use crate::read::PendingReads;
 use crate::{EntryKind, Message, MessageKind, Role};
 
 /// Maximum number of times that a candidate doubles its election timeout.
 const TIMEOUT_DOUBLINGS_MAX: u32 = 3;
-/// Maximum duration of a vote sync that counts as fast. Even the fastest sync may span one tick.
+/// Persisting a vote counts as fast if it takes at most this many ticks. The limit is not 0,
+/// because a tick may happen during even the fastest sync.
 const FAST_VOTE_TICKS_MAX: u32 = 1;
 /// Cap on the measured duration of a vote sync, in election timeouts. A disk that stalled once must
 /// not delay the next election by minutes.
@@ -46,8 +50,8 @@ impl Raft {
             self.vote_sync_ticks = self.vote_sync_ticks.saturating_add(1);
         } else {
             self.election_elapsed += 1;
-            if self.was_vote_slow() && self.slow_vote_delay_ticks == 0 {
-                self.slow_vote_delay_ticks = self.draw_slow_vote_delay();
+            if self.was_vote_sync_slow() && self.slow_vote_delay_ticks == 0 {
+                self.slow_vote_delay_ticks = self.random_slow_vote_delay();
             }
         }
 
@@ -62,9 +66,9 @@ impl Raft {
         self.tick_early_campaign();
 
         let has_timed_out = self.election_elapsed >= self.ticks_until_campaign();
-        if has_timed_out && self.is_promotable() && !self.is_waiting_for_log_sync() {
+        if has_timed_out && self.can_become_leader() && !self.is_waiting_for_log_sync() {
             self.election_elapsed = 0;
-            if self.role == Role::Candidate && self.has_short_timeouts() {
+            if self.role == Role::Candidate && self.uses_short_election_timeouts() {
                 self.timed_out_elections = TIMEOUT_DOUBLINGS_MAX.min(self.timed_out_elections + 1);
             }
 
@@ -75,7 +79,7 @@ impl Raft {
         }
     }
 
-    fn has_short_timeouts(&self) -> bool {
+    fn uses_short_election_timeouts(&self) -> bool {
         self.config.pre_vote && self.config.retry_elections_early
     }
 
@@ -89,7 +93,8 @@ impl Raft {
     }
 
     /// Whether some entries are not durable yet. As in etcd, the member does not campaign
-    /// meanwhile: its vote would be delayed too, and then cause a split vote with a faster member.
+    /// meanwhile. Its vote requests would have to wait for the same slow disk, and could then
+    /// collide with the campaign of a faster member.
     fn is_waiting_for_log_sync(&self) -> bool {
         self.config.retry_elections_early && self.log.durable_index() < self.log.last_index()
     }
@@ -97,20 +102,24 @@ impl Raft {
     /// Returns the effective election timeout. A candidate backs off after each election that times
     /// out, because a voter that it needs may take longer than the timeout to sync.
     fn ticks_until_campaign(&self) -> u32 {
-        let doublings = if self.role == Role::Candidate { self.timed_out_elections } else { 0 };
+        let timeout_doublings =
+            if self.role == Role::Candidate { self.timed_out_elections } else { 0 };
         self.election_timeout
-            .saturating_mul(1 << doublings)
+            .saturating_mul(1 << timeout_doublings)
             .saturating_add(self.slow_vote_delay_ticks)
     }
 
-    fn was_vote_slow(&self) -> bool {
+    fn was_vote_sync_slow(&self) -> bool {
         self.vote_sync_ticks > FAST_VOTE_TICKS_MAX
     }
 
-    /// Draws the number of ticks to add to the election timeout after a slow vote sync: two to six
-    /// times the duration of that sync. Disks are often slow together, so the other votes take just
-    /// as long, and only campaigns that start more than one sync apart avoid a split vote.
-    fn draw_slow_vote_delay(&mut self) -> u32 {
+    /// Returns a random number of ticks to add to the election timeout after a slow vote sync: two
+    /// to six times the duration of that sync.
+    ///
+    /// The disks of a cluster are often slow at the same time, so the other members probably need
+    /// just as long to vote. Two campaigns then split the vote unless they start more than one sync
+    /// apart, which the wide random range makes likely.
+    fn random_slow_vote_delay(&mut self) -> u32 {
         let max_sync_ticks = self.config.election_tick.saturating_mul(SLOW_VOTE_TIMEOUTS_MAX);
         let sync_ticks = u64::from(self.vote_sync_ticks.min(max_sync_ticks));
         u32::try_from(2 * sync_ticks + self.rng.below(4 * sync_ticks)).unwrap_or(u32::MAX)
@@ -148,8 +157,8 @@ impl Raft {
         1 + self.config.election_tick.saturating_sub(DEFAULT_ELECTION_TICKS)
     }
 
-    /// Schedules another pre-vote, because peers may not have waited long enough yet or may not
-    /// have been reached.
+    /// Schedules another pre-vote in case this one fails. Peers may miss the request, or ignore it
+    /// because they still consider the old leader active.
     fn schedule_campaign_retry(&mut self) {
         if self.role == Role::PreCandidate {
             let voter_count = self.tracker.conf.all_voters().count();
@@ -167,8 +176,8 @@ impl Raft {
         if should_cancel {
             self.early_campaign_countdown = 0;
         } else if self.early_campaign_countdown == 0 {
-            // `election_elapsed` is not reset: members that still wait for the old leader ignore
-            // pre-votes.
+            // Members that still follow the old leader ignore this pre-vote. `election_elapsed` is
+            // therefore not reset, so that the regular election still starts on time.
             self.start_election(CampaignType::PreElection);
             self.schedule_campaign_retry();
         }
@@ -231,13 +240,16 @@ impl Raft {
 
     fn start_election(&mut self, kind: CampaignType) {
         // With an unapplied configuration change, this member's quorum may be out of date.
-        if self.role == Role::Leader || !self.is_promotable() || self.has_unapplied_conf_change() {
+        if self.role == Role::Leader
+            || !self.can_become_leader()
+            || self.has_unapplied_conf_change()
+        {
             return;
         }
         self.request_votes(kind);
     }
 
-    fn is_promotable(&self) -> bool {
+    fn can_become_leader(&self) -> bool {
         let local_progress = self.tracker.progress.get(&self.config.id);
         local_progress.is_some_and(|progress| !progress.is_learner)
             && !self.log.is_snapshot_pending()
@@ -245,7 +257,7 @@ impl Raft {
     }
 
     /// Whether this member lost durable state and has not caught up yet (see
-    /// [`Config::lost_promises_until`](crate::Config::lost_promises_until)). Until then its log may
+    /// [`crate::RaftConfig::lost_promises_until`]). Until then its log may
     /// lack committed entries that it had acknowledged, and a vote could be its second one in a
     /// term.
     ///
@@ -301,8 +313,8 @@ impl Raft {
             match kind {
                 // A pre-vote promises nothing, so nothing has to be durable first.
                 CampaignType::PreElection => self.send(request),
-                // A candidate that crashed before its vote is durable could win the same term
-                // twice.
+                // The candidate's own vote must be durable first. Otherwise it could crash, forget
+                // that it has campaigned, and win the same term twice.
                 CampaignType::Election | CampaignType::Transfer => self.send_after_persist(request),
             }
         }
@@ -324,12 +336,12 @@ impl Raft {
 
     /// Counts a vote or pre-vote if it belongs to the current phase of this member's campaign.
     pub(crate) fn handle_vote_response(&mut self, message: &Message) {
-        let is_expected = match self.role {
+        let matches_campaign_phase = match self.role {
             Role::PreCandidate => message.kind == MessageKind::PreVoteResp,
             Role::Candidate => message.kind == MessageKind::VoteResp,
             Role::Follower | Role::Leader => false,
         };
-        if is_expected {
+        if matches_campaign_phase {
             self.count_vote(message.from, !message.reject);
         }
     }
@@ -338,21 +350,22 @@ impl Raft {
         self.votes.entry(from).or_insert(is_granted);
 
         match (self.tracker.conf.vote_result(&self.votes), self.role) {
-            // With slow disks, the deciding vote may still arrive. Early retries would also start
-            // within one sync of each other and keep splitting the vote.
-            (VoteResult::Pending | VoteResult::Lost, Role::Candidate) if self.was_vote_slow() => {}
+            // If disks are slow, keep waiting instead of retrying early. The deciding vote may
+            // still arrive, and competing retries would overlap and split the vote again.
+            (VoteResult::Pending | VoteResult::Lost, Role::Candidate)
+                if self.was_vote_sync_slow() => {}
             (VoteResult::Pending, _) if self.is_split_vote() => self.lose_election(),
             (VoteResult::Pending, _) => {}
             (VoteResult::Lost, _) => self.lose_election(),
             (VoteResult::Won, Role::PreCandidate) => {
-                let supporters = self
+                let granting_voters = self
                     .votes
                     .iter()
                     .filter(|(_, is_granted)| **is_granted)
                     .map(|(id, _)| *id)
                     .collect();
                 self.request_votes(CampaignType::Election);
-                self.pre_vote_grants = supporters;
+                self.pre_vote_grants = granting_voters;
             }
             (VoteResult::Won, _) => self.become_leader(),
         }
@@ -519,10 +532,10 @@ impl Raft {
         local_progress.become_replicate();
         local_progress.recent_active = true;
 
-        // The uncommitted entries may contain a configuration change, so a new one waits until all
-        // are applied.
+        // The existing entries may contain a configuration change, so no new change is accepted
+        // until all of them are applied.
         self.pending_conf_index = self.log.last_index();
-        self.append_first_entry();
+        self.append_noop_entry();
     }
 
     /// Moves to `term` and clears all state that belongs to the previous role.
@@ -538,7 +551,7 @@ impl Raft {
         self.vote_sync_ticks = 0;
         self.slow_vote_delay_ticks = 0;
         self.heartbeat_elapsed = 0;
-        self.election_timeout = self.config.draw_election_timeout(&mut self.rng);
+        self.election_timeout = self.config.random_election_timeout(&mut self.rng);
         self.early_campaign_countdown = 0;
         self.pre_vote_grants.clear();
         self.transferee = MemberId::NONE;
@@ -546,7 +559,7 @@ impl Raft {
 
         self.pending_conf_index = Index(0);
         self.uncommitted_bytes = 0;
-        self.reads = ReadRounds::default();
+        self.reads = PendingReads::default();
         self.is_append_due = false;
         self.is_heartbeat_due = false;
 

@@ -15,16 +15,17 @@ impl Raft {
         self.check_for_divergence(prev_id, &message.entries)?;
 
         if message.index < self.log.committed_index() {
-            // An outdated append. Committed entries match every leader's log.
+            // The append is outdated. Committed entries match every leader's log, so it is safe to
+            // acknowledge everything up to the commit index.
             self.acknowledge_append(message.from, self.log.committed_index());
             return Ok(());
         }
         if self.is_throttled_by_backlog()
             && (!message.entries.is_empty() || !self.log.matches(prev_id))
         {
-            // Drop the append; heartbeats still advance the commit index. A rejection is also
-            // withheld until the backlog drains, because the leader repeats its probe after every
-            // heartbeat, including the heartbeats sent for reads.
+            // Drop the append; heartbeats still advance the commit index. Do not reject it either
+            // until the backlog drains. After a rejection, the leader would resend the entries
+            // after every heartbeat, including the heartbeats sent for reads.
             return Ok(());
         }
         if !self.log.matches(prev_id) {
@@ -43,38 +44,41 @@ impl Raft {
         Ok(())
     }
 
-    /// Checks that a leader whose log contains `leader_entry` and `entries` can also have every
-    /// locally committed entry (Raft paper, 5.4.3). Fails only if voters have lost durable state.
+    /// Checks that the leader's log, which contains `leader_entry` and `entries`, is consistent
+    /// with the entries that this member has committed (Raft paper, 5.4.3). This fails only if
+    /// voters have lost durable state.
     ///
-    /// A delayed message passes, because a leader's log only grows during its term.
+    /// A delayed message passes the check, because a leader's log only grows during its term.
     fn check_for_divergence(
         &self,
         leader_entry: EntryId,
         entries: &[Entry],
     ) -> Result<(), StepError> {
-        // A power failure can keep entries and lose the term that was written with them. A deposed
-        // leader then looks current, and need not have what its successors committed.
+        // A power failure can preserve entries but lose the term that was written with them. This
+        // member may then follow an outdated leader, which legitimately lacks entries that later
+        // leaders committed. Skip the check in that case.
         if self.term < self.log.last_id().term {
             return Ok(());
         }
 
         let is_conflict = |entry: &Entry| {
-            self.log.contradicts_committed(EntryId { term: entry.term, index: entry.index })
+            self.log.contradicts_committed_entries(EntryId { term: entry.term, index: entry.index })
                 || self.log.has_conflicting_content(entry)
         };
         // Term 0 means that the message does not refer to an entry.
         let has_conflicting_id =
-            leader_entry.term > Term(0) && self.log.contradicts_committed(leader_entry);
+            leader_entry.term > Term(0) && self.log.contradicts_committed_entries(leader_entry);
         if has_conflicting_id || entries.iter().any(is_conflict) {
             return Err(StepError::Diverged { commit: self.log.committed_index() });
         }
         Ok(())
     }
 
-    /// Whether the backlog is full and the disk or the state machine is still draining it.
+    /// Whether the unapplied entries exceed their limit while the disk or the state machine is
+    /// still working on them.
     ///
-    /// A backlog that is merely uncommitted must not block appends, because it takes the first
-    /// entry of a new leader to commit it.
+    /// Entries that are only waiting to be committed must not block appends. A new leader can
+    /// commit them only by appending an entry of its own, so the follower would wait forever.
     fn is_throttled_by_backlog(&self) -> bool {
         let log = &self.log;
         self.is_backlog_full()
@@ -85,8 +89,8 @@ impl Raft {
     /// Rejects an append and hints at the highest index where the logs may match. This lets the
     /// leader skip a whole term per probe.
     fn reject_append(&mut self, message: &Message) {
-        let max_index = message.index.min(self.log.last_index());
-        let hint = self.log.find_conflict_by_term(max_index, message.log_term);
+        let max_hint_index = message.index.min(self.log.last_index());
+        let hint = self.log.find_conflict_by_term(max_hint_index, message.log_term);
         self.send_after_persist(Message {
             kind: MessageKind::AppResp,
             to: message.from,
@@ -110,7 +114,8 @@ impl Raft {
     pub(crate) fn handle_heartbeat(&mut self, message: Message) -> Result<(), StepError> {
         self.accept_leader(&message)?;
 
-        // Upstream etcd leaves `reject`, `log_term` and `index` unset in heartbeats.
+        // A leader sets `reject` to tell this member that it has diverged. Upstream etcd leaves
+        // `reject`, `log_term` and `index` unset, so its heartbeats pass both checks.
         if message.reject {
             return Err(StepError::Diverged { commit: self.log.committed_index() });
         }
@@ -195,7 +200,7 @@ impl Raft {
     }
 
     /// Queues proposals for the leader, which must be known.
-    pub(crate) fn queue_for_leader(&mut self, entries: Vec<Entry>) {
+    pub(crate) fn queue_proposals_for_leader(&mut self, entries: Vec<Entry>) {
         self.proposals_to_forward.extend(entries);
         self.forwarding_target = self.leader;
     }
@@ -228,7 +233,7 @@ impl Raft {
     }
 
     fn forward_batch(&mut self, entries: Vec<Entry>) {
-        // If the leader was lost after the proposals were queued, send them to it anyway.
+        // If the leader was lost after the proposals were queued, send them to the former leader.
         // Holding them for the next leader could delay them indefinitely.
         let leader = self.leader().unwrap_or(self.forwarding_target);
         self.send(Message { kind: MessageKind::Prop, to: leader, entries, ..Message::default() });

@@ -14,15 +14,15 @@ use crate::{
 impl Raft {
     /// Appends an empty entry in the new term. Committing it also commits the entries of earlier
     /// terms (Raft paper, 8).
-    pub(crate) fn append_first_entry(&mut self) {
+    pub(crate) fn append_noop_entry(&mut self) {
         self.append_entries(vec![Entry::default()]);
         self.term_start = self.log.last_index();
     }
 
-    /// Adds the first entry of this leader's term to its heartbeats, in fields that upstream etcd
-    /// ignores. A follower that has committed another entry at that index then notices it before a
-    /// snapshot overwrites its data, even if both logs are compacted.
-    pub fn add_term_start(&self, messages: &mut [Message]) {
+    /// Adds the index and term of this leader's first entry to its heartbeats, in fields that
+    /// upstream etcd ignores. A follower that has committed a different entry at that index then
+    /// detects the conflict before a snapshot overwrites its data, even if both logs are compacted.
+    pub fn add_term_start_to_heartbeats(&self, messages: &mut [Message]) {
         for message in messages {
             if message.kind == MessageKind::Heartbeat && message.term == self.term {
                 message.index = self.term_start;
@@ -51,12 +51,12 @@ impl Raft {
         }
 
         let payload_bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
-        let limit = self.config.max_uncommitted_bytes;
+        let max_uncommitted_bytes = self.config.max_uncommitted_bytes;
         // A batch of any size is accepted while nothing is uncommitted. Empty entries are always
         // accepted.
         if self.uncommitted_bytes > 0
             && payload_bytes > 0
-            && self.uncommitted_bytes + payload_bytes > limit
+            && self.uncommitted_bytes + payload_bytes > max_uncommitted_bytes
         {
             return Err(ProposeError::TooMuchUncommitted.into());
         }
@@ -66,7 +66,7 @@ impl Raft {
             let change = ConfChangeV2::from_entry(entry)
                 .map_err(|_| StepError::Malformed(MessageKind::Prop, "no configuration change"))?;
             let Some(change) = change else { continue };
-            if self.may_append_change(&change, pending_conf_index) {
+            if self.may_append_conf_change(&change, pending_conf_index) {
                 pending_conf_index = Index(self.log.last_index().0 + offset as u64 + 1);
             } else {
                 // A change that is not allowed right now is replaced by an empty entry.
@@ -82,14 +82,14 @@ impl Raft {
 
     /// Whether `change` may be appended: the previous change must be applied, and a joint
     /// configuration must be left before any other change is made.
-    fn may_append_change(&self, change: &ConfChangeV2, pending_conf_index: Index) -> bool {
+    fn may_append_conf_change(&self, change: &ConfChangeV2, pending_conf_index: Index) -> bool {
         let is_leaving_joint = change.changes.is_empty();
         pending_conf_index <= self.log.applied_index()
             && self.tracker.conf.is_joint() == is_leaving_joint
     }
 
     /// Subtracts committed entries from the uncommitted bytes.
-    pub(crate) fn reduce_uncommitted(&mut self, committed_entries: &[Entry]) {
+    pub(crate) fn reduce_uncommitted_bytes(&mut self, committed_entries: &[Entry]) {
         if self.uncommitted_bytes > 0 {
             let payload_bytes: u64 =
                 committed_entries.iter().map(|entry| entry.data.len() as u64).sum();
@@ -108,7 +108,7 @@ impl Raft {
             // Two followers that each consider the other to be the leader must not forward a
             // proposal back and forth.
             Role::Follower if self.leader != MemberId::NONE && self.leader != message.from => {
-                self.queue_for_leader(message.entries);
+                self.queue_proposals_for_leader(message.entries);
                 Ok(())
             }
             Role::Follower | Role::PreCandidate | Role::Candidate => {
@@ -117,7 +117,7 @@ impl Raft {
         }
     }
 
-    /// Sends missing entries to every follower, as far as its window allows.
+    /// Sends missing entries to every follower, up to the limit on unacknowledged appends.
     pub(crate) fn broadcast_append(&mut self) {
         for to in self.followers() {
             self.catch_up_follower(to);
@@ -129,12 +129,15 @@ impl Raft {
         self.tracker.progress.keys().copied().filter(|id| *id != local_id).collect()
     }
 
-    /// Sends missing entries to `to` until its window is full. If none are missing, sends just the
-    /// commit index, provided that it has advanced.
+    /// Sends missing entries to `to` until the in-flight limit is reached. If none are missing,
+    /// sends just the commit index, provided that it has advanced.
     fn catch_up_follower(&mut self, to: MemberId) {
         let commit = self.log.effective_commit();
-        let has_new_commit =
-            self.tracker.progress.get(&to).is_some_and(|progress| progress.can_bump_commit(commit));
+        let has_new_commit = self
+            .tracker
+            .progress
+            .get(&to)
+            .is_some_and(|progress| progress.can_advance_commit(commit));
         let mut was_sent = self.send_append(to, has_new_commit);
         while was_sent {
             was_sent = self.send_append(to, false);
@@ -149,11 +152,11 @@ impl Raft {
         }
 
         let prev_index = Index(progress.next.0 - 1);
-        // With a full window, an empty append can still carry the commit index.
+        // At the in-flight limit, an empty append can still carry the commit index.
         let can_send_entries =
             progress.state != ProgressState::Replicate || !progress.inflights.is_full();
         let entries = if can_send_entries {
-            self.log.slice(progress.next, self.config.max_size_per_message)
+            self.log.entries_from(progress.next, self.config.max_size_per_message)
         } else {
             Some(Vec::new())
         };
@@ -198,35 +201,36 @@ impl Raft {
 
         let cached_prev_id = progress.last_read_entry.filter(|id| id.index == prev_index);
         match cached_prev_id {
-            // A probe is repeated at each heartbeat, so it carries no entries.
+            // Probes are repeated at each heartbeat, so send no entries to avoid repeated reads.
             Some(prev_id) if !progress.can_accept_entries() => {
                 if send_if_empty {
                     self.send_entries(to, prev_id, Vec::new());
                 }
             }
-            _ if progress.is_read_pending => {}
+            _ if progress.is_storage_read_pending => {}
             _ => {
-                progress.is_read_pending = true;
+                progress.is_storage_read_pending = true;
                 // If the term of the preceding entry is unknown, read that entry too.
                 let first_index = if cached_prev_id.is_some() { progress.next } else { prev_index };
                 self.outbox.log_read_requests.push(LogRead {
                     to,
                     from: first_index,
-                    last: self.log.base(),
+                    last: self.log.last_evicted(),
                 });
             }
         }
     }
 
-    /// Sends the entries that storage has returned for `read` ([`crate::Output::reads_wanted`]).
-    /// If `entries` is empty, the follower gets a snapshot instead.
-    pub fn send_read_entries(&mut self, read: LogRead, mut entries: Vec<Entry>) {
+    /// Sends the entries that storage has returned for `read`, which must come from
+    /// [`crate::RaftOutput::log_read_requests`]. If `entries` is empty, the follower gets a
+    /// snapshot instead.
+    pub fn send_entries_from_storage(&mut self, read: LogRead, mut entries: Vec<Entry>) {
         if self.role != Role::Leader {
             return;
         }
         let Some(progress) = self.tracker.progress.get_mut(&read.to) else { return };
 
-        progress.is_read_pending = false;
+        progress.is_storage_read_pending = false;
         let prev_index = Index(progress.next.0 - 1);
         if entries.is_empty() {
             // Storage no longer has these entries, so treat them as compacted.
@@ -253,21 +257,21 @@ impl Raft {
 
     fn request_snapshot(&mut self, to: MemberId) {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
-        // An unreachable follower could not receive a snapshot.
+        // Do not create a snapshot for a follower that seems to be unreachable.
         if progress.recent_active {
             progress.become_snapshot();
             self.outbox.snapshot_requests.push(to);
         }
     }
 
-    /// Sends the snapshot that `to` needs ([`crate::Output::snapshots_wanted`]). The caller reports
-    /// the outcome with [`Raft::report_snapshot`].
+    /// Sends the snapshot that `to` needs ([`crate::RaftOutput::snapshot_requests`]). The caller
+    /// reports the outcome with [`Raft::report_snapshot`].
     ///
     /// Returns `false` if `to` no longer needs the snapshot, or if the log has been compacted past
     /// it. In the second case Raft requests a newer one.
     ///
     /// # Panics
-    /// Panics if the snapshot covers entries that no output has handed out as committed.
+    /// Panics if the snapshot covers entries that no output has returned as committed.
     pub fn send_snapshot(&mut self, to: MemberId, snapshot: Snapshot) -> bool {
         assert!(
             snapshot.index <= self.log.handed_out_index(),
@@ -277,12 +281,12 @@ impl Raft {
             return false;
         }
 
-        let is_recent_enough = snapshot.index >= self.log.compacted_index();
+        let covers_compacted_entries = snapshot.index >= self.log.compacted_index();
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if progress.state != ProgressState::Snapshot || progress.pending_snapshot != Index(0) {
             return false;
         }
-        if !is_recent_enough {
+        if !covers_compacted_entries {
             progress.become_probe();
             return false;
         }
@@ -336,8 +340,8 @@ impl Raft {
     fn send_heartbeat(&mut self, to: MemberId, context: Bytes) {
         let leader_commit = self.log.effective_commit();
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
-        // After the matched index, the follower may have conflicting entries, which it must not
-        // commit.
+        // Cap the commit index at the matched index. Beyond it, the follower may have conflicting
+        // entries, which it must not commit.
         let commit = progress.matched.min(leader_commit);
         progress.record_sent_commit(commit);
 
@@ -372,7 +376,7 @@ impl Raft {
             } else {
                 message.reject_hint
             };
-            if progress.maybe_decrease(message.index, hint) {
+            if progress.maybe_decrease_next_index(message.index, hint) {
                 if progress.state == ProgressState::Replicate {
                     progress.become_probe();
                 }
@@ -381,7 +385,7 @@ impl Raft {
             return Ok(());
         }
 
-        let has_advanced = progress.maybe_update(message.index);
+        let has_advanced = progress.maybe_advance_matched(message.index);
         let confirms_probe =
             progress.matched == message.index && progress.state == ProgressState::Probe;
         if has_advanced || confirms_probe {
@@ -402,7 +406,7 @@ impl Raft {
                 progress.become_replicate();
             }
             ProgressState::Snapshot => {}
-            ProgressState::Replicate => progress.inflights.free_to(index),
+            ProgressState::Replicate => progress.inflights.remove_acknowledged(index),
         }
 
         if !self.maybe_commit() {
@@ -423,7 +427,7 @@ impl Raft {
     pub(crate) fn acknowledge_own_durable_entries(&mut self) {
         let durable_index = self.log.durable_index();
         let Some(local_progress) = self.tracker.progress.get_mut(&self.config.id) else { return };
-        if local_progress.maybe_update(durable_index) {
+        if local_progress.maybe_advance_matched(durable_index) {
             self.maybe_commit();
         }
     }
@@ -513,7 +517,7 @@ impl Raft {
         self.send(Message { kind: MessageKind::TimeoutNow, to, ..Message::default() });
     }
 
-    /// Proposes to leave a joint configuration with `auto_leave` once it is applied.
+    /// Proposes to leave the joint configuration, if it has `auto_leave` set and has been applied.
     pub(crate) fn maybe_auto_leave_joint(&mut self) {
         let should_leave = self.role == Role::Leader
             && self.tracker.conf.auto_leave

@@ -2,7 +2,7 @@
 //!
 //! [`Raft`] must not depend on a clock, threads, the disk, the network or a source of entropy. The
 //! caller advances time with [`Raft::tick`], delivers peer messages with [`Raft::step`] and reports
-//! durable writes with [`Raft::persisted`]. Random numbers are derived from a seed.
+//! durable writes with [`Raft::report_persisted`]. Random numbers are derived from a seed.
 //!
 //! [`Raft::take_output`] returns the work that the caller must do next. Messages that must wait
 //! until a write is durable are returned separately, in [`RaftOutput::after_persist`].
@@ -10,31 +10,40 @@
 //! Start reading at `raft.rs` (state and message dispatch) and `output.rs` (the contract with the
 //! caller). The protocol itself is in `election.rs`, `leader.rs` and `follower.rs`.
 //!
+//! # Terminology
+//!
+//! - The *backlog* consists of the log entries that have not been applied yet.
+//! - A follower's *window* limits the appends that it has been sent but has not acknowledged.
+//! - A member's *promises* are its votes and its acknowledgments of entries, which it must never
+//!   forget.
+//! - A member has *diverged* if its committed entries contradict the leader's log.
+//!
 //! # Compatibility
 //!
 //! The protocol matches go.etcd.io/raft v3.7 as etcd configures it, so upstream and Mainstay
 //! members can form one cluster. Three details differ, none of which is visible to a peer:
 //! - Vote requests are sent only after the candidate's own vote is durable. Otherwise a candidate
 //!   that crashes could lead the same term twice.
-//! - Appends and read rounds are sent when the output is taken. All proposals and reads between two
-//!   outputs share one message per follower.
+//! - Appends, and heartbeats that confirm reads, are sent when the output is taken. All proposals
+//!   and reads between two outputs share one message per follower.
 //! - Even a single voter serves reads only after it has committed an entry in its own term.
 //!
 //! # Example
 //!
 //! ```
-//! use mainstay_raft::{ConfState, Config, HardState, LogStart, Raft};
+//! use mainstay_raft::{ConfState, HardState, InitialRaftLog, Raft, RaftConfig};
 //! use mainstay_types::MemberId;
 //!
 //! let id = MemberId(1);
 //! let conf = ConfState { voters: vec![id], ..ConfState::default() };
-//! let mut raft = Raft::new(Config::new(id), HardState::default(), conf, LogStart::default())
+//! let config = RaftConfig::new(id);
+//! let mut raft = Raft::new(config, HardState::default(), conf, InitialRaftLog::default())
 //!     .expect("the initial state is valid");
 //!
 //! // A single voter becomes the leader as soon as its own vote is durable.
 //! raft.campaign();
 //! let output = raft.take_output();
-//! raft.persisted(output.mark);
+//! raft.report_persisted(output.write_id);
 //!
 //! // The proposal follows the empty entry that every new leader appends.
 //! raft.propose(bytes::Bytes::from_static(b"hello")).expect("the leader accepts proposals");
@@ -42,7 +51,7 @@
 //! assert_eq!(output.entries.len(), 2);
 //!
 //! // Both entries are committed once they are durable.
-//! raft.persisted(output.mark);
+//! raft.report_persisted(output.write_id);
 //! assert_eq!(raft.take_output().committed.len(), 2);
 //! ```
 

@@ -1,11 +1,13 @@
 //! The in-memory part of the Raft log.
 //!
 //! ```text
-//!  compacted       base first                                     last
+//!  compacted     last_evicted                                     last
 //!    |<- in storage ->|<-------- in memory ------------------------>|
 //!                      applied <= handed_out <= min(committed, durable)
 //!                                   durable <= submitted <= last
 //! ```
+//! Entries up to `handed_out` were returned to the caller to be applied.
+//!
 //! Entries up to `submitted` were passed to storage, and entries up to `durable` are known to be
 //! stored. Truncating the log lowers both indexes, as well as the last index of each pending write.
 //! The completion of an old write therefore never marks a replacement entry as durable.
@@ -52,8 +54,8 @@ struct PendingWrite {
 pub(crate) struct Log {
     /// Followers that need an entry up to this index get a snapshot instead.
     compacted: Index,
-    /// The entry that precedes `entries`.
-    base: EntryId,
+    /// The entry that precedes `entries`: the last one that was evicted or replaced by a snapshot.
+    last_evicted: EntryId,
     entries: VecDeque<Entry>,
     /// Memory used by all of `entries`.
     total_bytes: u64,
@@ -70,10 +72,10 @@ pub(crate) struct Log {
     snapshot: Option<Snapshot>,
     /// Whether a snapshot replaced the log and is not known to be durable.
     is_snapshot_pending: bool,
-    /// See [`RaftConfig::sync_change_commits`].
-    syncs_change_commits: bool,
-    /// Committed configuration changes that no durable commit index covers yet, in order.
-    unsynced_changes: VecDeque<Index>,
+    /// See [`RaftConfig::sync_conf_change_commits`].
+    syncs_conf_change_commits: bool,
+    /// The indexes of committed configuration changes whose commit is not durable yet, in order.
+    unsynced_conf_changes: VecDeque<Index>,
 }
 
 fn memory_bytes<'a>(entries: impl Iterator<Item = &'a Entry>) -> u64 {
@@ -85,8 +87,8 @@ fn memory_bytes<'a>(entries: impl Iterator<Item = &'a Entry>) -> u64 {
 /// That change must be committed, because a leader appends a change only after it has applied the
 /// previous one. Term 1 is ignored: its changes bootstrap the cluster and are appended together.
 fn second_to_last_conf_change(entries: &[Entry]) -> Option<Index> {
-    let is_change = |entry: &&Entry| entry.kind != EntryKind::Normal && entry.term > Term(1);
-    entries.iter().rev().filter(is_change).nth(1).map(|entry| entry.index)
+    let is_conf_change = |entry: &&Entry| entry.kind != EntryKind::Normal && entry.term > Term(1);
+    entries.iter().rev().filter(is_conf_change).nth(1).map(|entry| entry.index)
 }
 
 impl Log {
@@ -97,9 +99,10 @@ impl Log {
         stored_commit: Index,
     ) -> Result<Log, RaftStartError> {
         let applied_index = config.applied;
-        let base = EntryId { index: initial_log.snapshot_index, term: initial_log.snapshot_term };
+        let last_evicted =
+            EntryId { index: initial_log.snapshot_index, term: initial_log.snapshot_term };
 
-        let mut prev_id = base;
+        let mut prev_id = last_evicted;
         for entry in &initial_log.entries {
             let id = EntryId { term: entry.term, index: entry.index };
             if id.index != prev_id.index.next() || id.term < prev_id.term {
@@ -109,24 +112,25 @@ impl Log {
         }
         let last_index = prev_id.index;
 
-        // The stored commit index may lag behind the applied index, but applied entries are
-        // committed.
-        let commit_index = stored_commit.max(applied_index).max(base.index);
-        // A power failure can keep entries but lose the hard state written after them. Even so, a
-        // member must not campaign with a configuration that is two changes old, because its
-        // quorums may not overlap with the current ones.
+        // The stored commit index may lag behind the applied index. Applied entries are always
+        // committed, so use the larger one.
+        let commit_index = stored_commit.max(applied_index).max(last_evicted.index);
+        // A power failure can preserve entries but lose the commit index written after them. The
+        // member could then campaign with a configuration that is two changes old, whose quorums
+        // may not overlap with the current ones. To prevent that, infer the commit of all but the
+        // last configuration change.
         let commit_index =
             commit_index.max(second_to_last_conf_change(&initial_log.entries).unwrap_or_default());
         if commit_index > last_index {
             return Err(RaftStartError::CommitBeyondLog { commit: commit_index, last: last_index });
         }
 
-        let applied_index = applied_index.max(base.index);
+        let applied_index = applied_index.max(last_evicted.index);
         let applied_entries =
             initial_log.entries.iter().take_while(|entry| entry.index <= applied_index);
         Ok(Log {
-            compacted: base.index,
-            base,
+            compacted: last_evicted.index,
+            last_evicted,
             total_bytes: memory_bytes(initial_log.entries.iter()),
             applied_bytes: memory_bytes(applied_entries),
             entries: VecDeque::from(initial_log.entries),
@@ -138,8 +142,8 @@ impl Log {
             pending_writes: VecDeque::new(),
             snapshot: None,
             is_snapshot_pending: false,
-            syncs_change_commits: config.sync_change_commits,
-            unsynced_changes: VecDeque::new(),
+            syncs_conf_change_commits: config.sync_change_commits,
+            unsynced_conf_changes: VecDeque::new(),
         })
     }
 
@@ -148,37 +152,37 @@ impl Log {
     }
 
     /// Returns the index and term of the last entry that was evicted from memory.
-    pub(crate) fn base(&self) -> (Index, Term) {
-        (self.base.index, self.base.term)
+    pub(crate) fn last_evicted(&self) -> (Index, Term) {
+        (self.last_evicted.index, self.last_evicted.term)
     }
 
     pub(crate) fn first_index(&self) -> Index {
-        self.base.index.next()
+        self.last_evicted.index.next()
     }
 
     pub(crate) fn last_index(&self) -> Index {
-        Index(self.base.index.0 + self.entries.len() as u64)
+        Index(self.last_evicted.index.0 + self.entries.len() as u64)
     }
 
     pub(crate) fn last_id(&self) -> EntryId {
         self.entries
             .back()
-            .map_or(self.base, |entry| EntryId { term: entry.term, index: entry.index })
+            .map_or(self.last_evicted, |entry| EntryId { term: entry.term, index: entry.index })
     }
 
     pub(crate) fn committed_index(&self) -> Index {
         self.committed
     }
 
-    /// Returns the commit index that may take effect, here and on followers. The index stays before
-    /// a configuration change until the commit of that change is durable.
+    /// Returns the commit index up to which entries may be applied and announced to followers. It
+    /// stops before a configuration change until the commit of that change is durable.
     pub(crate) fn effective_commit(&self) -> Index {
-        self.unsynced_changes.front().map_or(self.committed, |change| Index(change.0 - 1))
+        self.unsynced_conf_changes.front().map_or(self.committed, |change| Index(change.0 - 1))
     }
 
     /// Whether a configuration change after the index `stored_commit` has been committed.
-    pub(crate) fn has_change_committed_after(&self, stored_commit: Index) -> bool {
-        self.unsynced_changes.back().is_some_and(|change| *change > stored_commit)
+    pub(crate) fn has_conf_change_committed_after(&self, stored_commit: Index) -> bool {
+        self.unsynced_conf_changes.back().is_some_and(|change| *change > stored_commit)
     }
 
     pub(crate) fn applied_index(&self) -> Index {
@@ -207,8 +211,8 @@ impl Log {
 
     /// Returns the term of the entry at `index`, or `None` if it is compacted or beyond the end.
     pub(crate) fn term(&self, index: Index) -> Option<Term> {
-        if index == self.base.index {
-            return Some(self.base.term);
+        if index == self.last_evicted.index {
+            return Some(self.last_evicted.term);
         }
         self.position(index).map(|position| self.entries[position].term)
     }
@@ -217,11 +221,13 @@ impl Log {
         self.term(id.index) == Some(id.term)
     }
 
-    /// Whether a log that contains `id` must lack an entry that is committed here. Terms never
-    /// decrease along a log, which also bounds the terms of compacted and of future entries.
-    pub(crate) fn contradicts_committed(&self, id: EntryId) -> bool {
-        if id.index < self.base.index {
-            id.term > self.base.term
+    /// Whether another log that contains `id` must lack an entry that this member has committed.
+    ///
+    /// Terms never decrease along a log. An evicted entry therefore cannot have a later term than
+    /// the last evicted one, nor an uncommitted entry an earlier term than the last committed one.
+    pub(crate) fn contradicts_committed_entries(&self, id: EntryId) -> bool {
+        if id.index < self.last_evicted.index {
+            id.term > self.last_evicted.term
         } else if id.index <= self.committed {
             !self.matches(id)
         } else {
@@ -238,13 +244,13 @@ impl Log {
     }
 
     fn position(&self, index: Index) -> Option<usize> {
-        let position = index.0.checked_sub(self.base.index.0 + 1)?;
+        let position = index.0.checked_sub(self.last_evicted.index.0 + 1)?;
         (position < self.entries.len() as u64).then_some(position as usize)
     }
 
     /// Returns as many entries starting at `first_index` as fit into `max_bytes`. The first entry
     /// is included regardless of its size. Returns `None` if it is no longer in memory.
-    pub(crate) fn slice(&self, first_index: Index, max_bytes: u64) -> Option<Vec<Entry>> {
+    pub(crate) fn entries_from(&self, first_index: Index, max_bytes: u64) -> Option<Vec<Entry>> {
         if first_index > self.last_index() {
             return Some(Vec::new());
         }
@@ -268,8 +274,10 @@ impl Log {
         prev_index: Index,
         last_index: Index,
     ) -> impl Iterator<Item = &Entry> {
-        let start = (prev_index.0.max(self.base.index.0) - self.base.index.0) as usize;
-        let end = (last_index.0.max(self.base.index.0) - self.base.index.0) as usize;
+        let start =
+            (prev_index.0.max(self.last_evicted.index.0) - self.last_evicted.index.0) as usize;
+        let end =
+            (last_index.0.max(self.last_evicted.index.0) - self.last_evicted.index.0) as usize;
         self.entries.range(start.min(end)..end)
     }
 
@@ -308,7 +316,7 @@ impl Log {
     fn truncate_from(&mut self, index: Index) {
         let new_last_index = Index(index.0 - 1);
         self.total_bytes -= memory_bytes(self.entries_between(new_last_index, self.last_index()));
-        self.entries.truncate((new_last_index.0 - self.base.index.0) as usize);
+        self.entries.truncate((new_last_index.0 - self.last_evicted.index.0) as usize);
 
         self.submitted = self.submitted.min(new_last_index);
         self.durable = self.durable.min(new_last_index);
@@ -317,27 +325,28 @@ impl Log {
         }
     }
 
-    /// Returns the highest position at or below `index` whose term is at most `term`, and its term.
-    /// Two logs may match up to there. The term is 0 when it is not known.
+    /// Returns the last entry at or before `index` whose term is at most `term`. This is the last
+    /// entry that the other member's log may share. The returned term is 0 if it is not known.
     pub(crate) fn find_conflict_by_term(&self, index: Index, term: Term) -> EntryId {
-        if index > self.last_index() || index < self.base.index {
+        if index > self.last_index() || index < self.last_evicted.index {
             return EntryId { index, term: Term(0) };
         }
 
         // Terms never decrease along the log, so a binary search finds the position.
-        let max_len = (index.0 - self.base.index.0) as usize;
-        let prefix_len = self.entries.partition_point(|entry| entry.term <= term).min(max_len);
+        let max_prefix_len = (index.0 - self.last_evicted.index.0) as usize;
+        let prefix_len =
+            self.entries.partition_point(|entry| entry.term <= term).min(max_prefix_len);
         if prefix_len > 0 {
             let entry = &self.entries[prefix_len - 1];
             return EntryId { term: entry.term, index: entry.index };
         }
-        if self.base.term <= term {
-            return self.base;
+        if self.last_evicted.term <= term {
+            return self.last_evicted;
         }
 
-        // The position is compacted. The next probe starts below the log and finds that a snapshot
-        // is needed.
-        EntryId { index: Index(self.base.index.0.saturating_sub(1)), term: Term(0) }
+        // The entry is no longer in memory. Return an index before the in-memory log, so that the
+        // leader falls back to storage or to a snapshot.
+        EntryId { index: Index(self.last_evicted.index.0.saturating_sub(1)), term: Term(0) }
     }
 
     /// Raises the commit index. Returns `false` if the log ends before `index`.
@@ -347,14 +356,14 @@ impl Log {
             return false;
         }
 
-        if self.syncs_change_commits {
-            let is_change = |entry: &&Entry| entry.kind != EntryKind::Normal;
+        if self.syncs_conf_change_commits {
+            let is_conf_change = |entry: &&Entry| entry.kind != EntryKind::Normal;
             let change_indexes: Vec<Index> = self
                 .entries_between(self.committed, index)
-                .filter(is_change)
+                .filter(is_conf_change)
                 .map(|entry| entry.index)
                 .collect();
-            self.unsynced_changes.extend(change_indexes);
+            self.unsynced_conf_changes.extend(change_indexes);
         }
         self.committed = self.committed.max(index);
         true
@@ -367,7 +376,7 @@ impl Log {
         self.applied = self.applied.max(index);
     }
 
-    /// Returns committed entries that are durable on this member and were not handed out before.
+    /// Returns the committed entries that are durable on this member and were not returned before.
     pub(crate) fn take_committed(&mut self) -> Vec<Entry> {
         let last_index = self.effective_commit().min(self.durable);
         if self.is_snapshot_pending || last_index <= self.handed_out {
@@ -413,7 +422,7 @@ impl Log {
         while self.pending_writes.front().is_some_and(|write| write.write_id <= write_id) {
             let Some(write) = self.pending_writes.pop_front() else { break };
             self.durable = self.durable.max(write.last_index);
-            self.unsynced_changes.retain(|change| *change > write.commit);
+            self.unsynced_conf_changes.retain(|change| *change > write.commit);
             let has_newer_snapshot = self.snapshot.is_some()
                 || self.pending_writes.iter().any(|later_write| later_write.has_snapshot);
             if write.has_snapshot && !has_newer_snapshot {
@@ -427,12 +436,12 @@ impl Log {
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
         assert!(snapshot.index > self.committed, "a snapshot must not roll back committed entries");
 
-        self.base = EntryId { index: snapshot.index, term: snapshot.term };
+        self.last_evicted = EntryId { index: snapshot.index, term: snapshot.term };
         self.compacted = snapshot.index;
         self.entries.clear();
         self.total_bytes = 0;
         self.applied_bytes = 0;
-        self.unsynced_changes.clear();
+        self.unsynced_conf_changes.clear();
 
         self.committed = snapshot.index;
         self.handed_out = snapshot.index;
@@ -456,7 +465,7 @@ impl Log {
     fn evict(&mut self, index: Index) {
         assert!(index <= self.applied, "only applied entries may be evicted");
         let Some(position) = self.position(index) else { return };
-        self.base = EntryId { index, term: self.entries[position].term };
+        self.last_evicted = EntryId { index, term: self.entries[position].term };
         let freed_bytes: u64 =
             self.entries.drain(..=position).map(|entry| entry.memory_bytes()).sum();
         self.total_bytes -= freed_bytes;

@@ -26,7 +26,7 @@ pub enum MessageKind {
     VoteResp = 6,
     /// Snapshot that replaces the follower's log.
     Snap = 7,
-    /// Heartbeat from the leader; `context` identifies a read round.
+    /// Heartbeat from the leader; `context` identifies the reads that a response confirms.
     Heartbeat = 8,
     /// Response to `Heartbeat`, with its `context`.
     HeartbeatResp = 9,

@@ -34,19 +34,19 @@ pub struct LogRead {
 ///
 /// Outputs must be stored in order: for each, first the snapshot, then the entries, then the hard
 /// state. An entry whose index is already stored replaces the stored entry and all later ones. Once
-/// the write is durable, the caller may send `after_persist` and must call [`Raft::persisted`].
-/// Everything else may be processed immediately.
+/// the write is durable, the caller may send `after_persist` and must call
+/// [`Raft::report_persisted`]. Everything else may be processed immediately.
 #[derive(Debug, Default)]
 pub struct RaftOutput {
-    /// The hard state to store. A new commit index alone is stored with the next entries, or at the
-    /// next tick.
+    /// The hard state to store. If only the commit index has changed, the write is postponed until
+    /// there are entries to store, or until the next tick.
     pub hard_state: Option<HardState>,
     /// Whether storage must sync before it reports this write as durable. A commit index alone
     /// needs no sync, unless it commits a configuration change.
     pub must_sync: bool,
     /// Entries to store, before the hard state.
     pub entries: Vec<Entry>,
-    /// The argument for [`Raft::persisted`] when this output is durable.
+    /// The argument for [`Raft::report_persisted`] when this output is durable.
     pub write_id: WriteId,
     /// Messages to send immediately.
     pub messages: Vec<Message>,
@@ -61,7 +61,7 @@ pub struct RaftOutput {
     pub snapshot: Option<Snapshot>,
     /// Followers that need a snapshot, see [`Raft::send_snapshot`].
     pub snapshot_requests: Vec<MemberId>,
-    /// Entries to read from storage, see [`Raft::send_read_entries`].
+    /// Entries to read from storage, see [`Raft::send_entries_from_storage`].
     pub log_read_requests: Vec<LogRead>,
     /// The new leader, term or role, if one changed.
     pub soft_state: Option<SoftState>,
@@ -114,7 +114,8 @@ impl Raft {
         let has_vote_changed =
             (hard_state.term, hard_state.vote) != (last_hard_state.term, last_hard_state.vote);
         let (entries, snapshot) = self.log.take_unsubmitted_data();
-        let has_committed_conf_change = self.log.has_change_committed_after(last_hard_state.commit);
+        let has_committed_conf_change =
+            self.log.has_conf_change_committed_after(last_hard_state.commit);
         let must_sync = has_vote_changed
             || has_committed_conf_change
             || !entries.is_empty()
@@ -123,7 +124,7 @@ impl Raft {
         let needs_write = must_sync || needs_commit_write;
 
         let committed_entries = self.log.take_committed();
-        self.reduce_uncommitted(&committed_entries);
+        self.reduce_uncommitted_bytes(&committed_entries);
         let mut output = RaftOutput {
             hard_state: (needs_write && hard_state != last_hard_state).then_some(hard_state),
             must_sync,
@@ -167,7 +168,7 @@ impl Raft {
             (hard_state.term, hard_state.vote) != (last_hard_state.term, last_hard_state.vote);
 
         has_vote_changed
-            || self.log.has_change_committed_after(last_hard_state.commit)
+            || self.log.has_conf_change_committed_after(last_hard_state.commit)
             || (self.outbox.is_commit_write_due && hard_state != last_hard_state)
             || self.has_deferred_messages()
             || self.log.has_unsubmitted_data()
@@ -227,7 +228,7 @@ impl Raft {
     /// Reports that the state machine has applied everything up to `index`.
     ///
     /// # Panics
-    /// Panics if no output has handed out `index` as committed.
+    /// Panics if no output has returned the entry at `index` as committed.
     pub fn report_applied(&mut self, index: Index) {
         self.log.applied_to(index);
         self.maybe_auto_leave_joint();

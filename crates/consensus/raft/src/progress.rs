@@ -13,7 +13,7 @@ pub enum ProgressState {
     /// One append at a time, to find the last entry that both logs share.
     #[default]
     Probe,
-    /// Appends without waiting for responses, as far as the window allows.
+    /// Appends are pipelined, up to the limit on unacknowledged messages.
     Replicate,
     /// No appends: the entries that the follower needs are compacted, and a snapshot is on its way.
     Snapshot,
@@ -44,12 +44,12 @@ pub(crate) struct Progress {
     pub(crate) pending_snapshot: Index,
     /// Whether the member responded since the last quorum check.
     pub(crate) recent_active: bool,
-    /// Whether appends wait for a response.
+    /// Whether sending appends is paused until the member responds.
     pub(crate) paused: bool,
     pub(crate) inflights: Inflights,
     pub(crate) is_learner: bool,
     /// Whether storage is reading entries for the member.
-    pub(crate) is_read_pending: bool,
+    pub(crate) is_storage_read_pending: bool,
     /// The entry from storage that precedes the next append or probe. It is cached because its term
     /// is no longer in memory.
     pub(crate) last_read_entry: Option<EntryId>,
@@ -70,7 +70,7 @@ impl Progress {
             paused: false,
             inflights,
             is_learner,
-            is_read_pending: false,
+            is_storage_read_pending: false,
             last_read_entry: None,
             has_diverged: false,
         }
@@ -91,7 +91,7 @@ impl Progress {
         };
         self.reset_state(ProgressState::Probe);
         self.next = self.matched.next().max(min_next_index);
-        self.lower_sent_commit();
+        self.clamp_sent_commit();
     }
 
     pub(crate) fn become_replicate(&mut self) {
@@ -136,14 +136,14 @@ impl Progress {
         self.sent_commit = commit;
     }
 
-    /// Whether sending `commit` could advance the follower: the index is new to it, and it has or
-    /// will have entries beyond the commit index that was sent last.
-    pub(crate) fn can_bump_commit(&self, commit: Index) -> bool {
+    /// Whether sending `commit` could advance the follower's commit index. This requires that
+    /// `commit` exceeds the last commit index sent, and that later entries were sent as well.
+    pub(crate) fn can_advance_commit(&self, commit: Index) -> bool {
         commit > self.sent_commit && self.sent_commit.next() < self.next
     }
 
     /// Records the acknowledgment of `index`. Returns whether the matched index advanced.
-    pub(crate) fn maybe_update(&mut self, index: Index) -> bool {
+    pub(crate) fn maybe_advance_matched(&mut self, index: Index) -> bool {
         if index <= self.matched {
             return false;
         }
@@ -155,7 +155,7 @@ impl Progress {
 
     /// Lowers the next index after the follower rejected the append that follows `rejected_index`.
     /// The logs may match at `hint`. Returns `false` if the rejection is outdated.
-    pub(crate) fn maybe_decrease(&mut self, rejected_index: Index, hint: Index) -> bool {
+    pub(crate) fn maybe_decrease_next_index(&mut self, rejected_index: Index, hint: Index) -> bool {
         if self.state == ProgressState::Replicate {
             if rejected_index <= self.matched {
                 return false;
@@ -170,11 +170,11 @@ impl Progress {
             self.paused = false;
         }
 
-        self.lower_sent_commit();
+        self.clamp_sent_commit();
         true
     }
 
-    /// Whether the logs are known to match and the window is not full.
+    /// Whether the logs are known to match and the in-flight limit has not been reached.
     pub(crate) fn can_accept_entries(&self) -> bool {
         self.state == ProgressState::Replicate && !self.inflights.is_full()
     }
@@ -183,16 +183,22 @@ impl Progress {
         self.state == ProgressState::Snapshot || self.paused
     }
 
-    fn lower_sent_commit(&mut self) {
+    fn clamp_sent_commit(&mut self) {
         self.sent_commit = self.sent_commit.min(Index(self.next.0 - 1));
     }
+}
+
+/// An append that the follower has not acknowledged yet.
+#[derive(Clone, Copy, Debug)]
+struct InflightAppend {
+    last_index: Index,
+    bytes: u64,
 }
 
 /// Sliding window of the appends that are not acknowledged yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Inflights {
-    /// The last index and the payload size in bytes of each message.
-    window: VecDeque<(Index, u64)>,
+    window: VecDeque<InflightAppend>,
     bytes: u64,
     max_messages: usize,
     max_bytes: u64,
@@ -213,13 +219,13 @@ impl Inflights {
 
     fn add(&mut self, last_index: Index, bytes: u64) {
         assert!(!self.is_full(), "cannot add a message to a full window");
-        self.window.push_back((last_index, bytes));
+        self.window.push_back(InflightAppend { last_index, bytes });
         self.bytes += bytes;
     }
 
     /// Removes the messages up to `index`, which are acknowledged.
-    pub(crate) fn free_to(&mut self, index: Index) {
-        while let Some((last_index, bytes)) = self.window.front().copied() {
+    pub(crate) fn remove_acknowledged(&mut self, index: Index) {
+        while let Some(InflightAppend { last_index, bytes }) = self.window.front().copied() {
             if last_index > index {
                 break;
             }

@@ -26,18 +26,18 @@ pub(crate) fn majority_index(
         return u64::MAX;
     }
     let quorum_size = voter_count / 2 + 1;
-    let position = voter_count - quorum_size;
+    let quorum_position = voter_count - quorum_size;
     if voter_count <= STACK_VOTERS_MAX {
         let mut indexes = [0u64; STACK_VOTERS_MAX];
         for (slot, id) in indexes.iter_mut().zip(voters) {
             *slot = acked_index(*id);
         }
         indexes[..voter_count].sort_unstable();
-        indexes[position]
+        indexes[quorum_position]
     } else {
         let mut indexes: Vec<u64> = voters.iter().map(|id| acked_index(*id)).collect();
         indexes.sort_unstable();
-        indexes[position]
+        indexes[quorum_position]
     }
 }
 

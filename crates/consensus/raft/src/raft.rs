@@ -10,7 +10,7 @@ use crate::change::ProgressTracker;
 use crate::log::Log;
 use crate::output::Outbox;
 use crate::progress::Inflights;
-use crate::read::ReadRounds;
+use crate::read::PendingReads;
 use crate::{
     ConfChange, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState,
     InitialRaftLog, InitialVoter, Message, MessageKind, RaftConfig, RaftStartError, Role,
@@ -53,13 +53,13 @@ pub struct Raft {
     /// The last entry that may change the configuration. No further change is appended before it is
     /// applied.
     pub(crate) pending_conf_index: Index,
-    /// The first entry of the last term that this member led.
+    /// The index of the first entry that this member appended when it last became the leader.
     pub(crate) term_start: Index,
     pub(crate) uncommitted_bytes: u64,
-    pub(crate) reads: ReadRounds,
+    pub(crate) reads: PendingReads,
     /// Proposals that a follower will forward to the leader.
     pub(crate) proposals_to_forward: Vec<Entry>,
-    /// The leader at the time when the last of these proposals was queued.
+    /// The member that was the leader when `proposals_to_forward` was last extended.
     pub(crate) forwarding_target: MemberId,
     /// Whether the next output sends missing entries to the followers.
     pub(crate) is_append_due: bool,
@@ -151,7 +151,7 @@ impl Raft {
             .map_err(RaftStartError::Conf)?;
 
         let mut raft = Raft {
-            // Members with the same seed must not draw the same timeouts.
+            // Mix in the id, so that members with the same seed get different election timeouts.
             rng: SplitMix64::new(config.seed ^ config.id.0.wrapping_mul(0xd6e8_feb8_6659_fd93)),
             term: hard_state.term,
             vote: hard_state.vote,
@@ -172,7 +172,7 @@ impl Raft {
             pending_conf_index: Index(0),
             term_start: Index(0),
             uncommitted_bytes: 0,
-            reads: ReadRounds::default(),
+            reads: PendingReads::default(),
             proposals_to_forward: Vec::new(),
             forwarding_target: MemberId::NONE,
             is_append_due: false,
@@ -234,7 +234,7 @@ impl Raft {
             return Err(StepError::Incomplete(kind));
         }
 
-        // Only messages that other members forward may return to their sender.
+        // A member can receive its own message only if another member has forwarded it back.
         let is_forwardable = kind.is_termless() || kind == MessageKind::TransferLeader;
         if message.from == self.config.id && !is_forwardable {
             return Err(StepError::Malformed(kind, "the sender's id is this member's own"));
@@ -294,8 +294,8 @@ impl Raft {
         self.propose_entries(vec![Entry { data, ..Entry::default() }])
     }
 
-    /// Proposes to change one member. While another change is unapplied, the leader appends an
-    /// empty entry instead.
+    /// Proposes a configuration change that affects one member. While another change is unapplied,
+    /// the leader appends an empty entry instead.
     ///
     /// # Errors
     /// Fails in the same cases as [`Raft::propose`].
@@ -324,7 +324,7 @@ impl Raft {
         if self.leader == MemberId::NONE {
             return Err(ProposeError::NoLeader);
         }
-        self.queue_for_leader(entries);
+        self.queue_proposals_for_leader(entries);
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! Linearizable reads without a log entry (ReadIndex; Raft thesis, 6.4). The leader records the
 //! commit index, a quorum confirms the leader, and the read is served at that index.
 //!
-//! Read rounds are numbered by the count of earlier reads. Heartbeats carry the number, and its
-//! confirmation also confirms all smaller numbers.
+//! The leader gives each read a sequence number, and includes the latest one in its heartbeats.
+//! When a quorum has echoed a number, that read and all earlier ones are confirmed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,29 +22,30 @@ struct ReadRequest {
 
 /// The pending reads of one term.
 #[derive(Debug, Default)]
-pub(crate) struct ReadRounds {
+pub(crate) struct PendingReads {
     /// Reads requested before the term's first commit, when the leader's commit index may still
     /// lag.
     deferred_reads: Vec<ReadRequest>,
     /// Unconfirmed reads, each with the index at which it may be served.
     unconfirmed_reads: VecDeque<(ReadRequest, Index)>,
-    /// The latest round that a quorum has acknowledged.
-    confirmed_round: u64,
-    /// The latest round that each member has acknowledged.
-    acked_rounds: BTreeMap<MemberId, u64>,
+    /// The sequence number of the latest read that a quorum has acknowledged.
+    confirmed_sequence: u64,
+    /// The sequence number of the latest read that each member has acknowledged.
+    acked_sequences: BTreeMap<MemberId, u64>,
 }
 
-impl ReadRounds {
-    /// Encodes the latest round number as a heartbeat context. It is empty if no read is pending.
+impl PendingReads {
+    /// Encodes the latest read's sequence number as a heartbeat context. The context is empty if no
+    /// read is pending.
     pub(crate) fn context(&self) -> Bytes {
         if self.unconfirmed_reads.is_empty() {
             return Bytes::new();
         }
-        Bytes::copy_from_slice(&self.latest_round().to_le_bytes())
+        Bytes::copy_from_slice(&self.latest_sequence().to_le_bytes())
     }
 
-    fn latest_round(&self) -> u64 {
-        self.confirmed_round + self.unconfirmed_reads.len() as u64
+    fn latest_sequence(&self) -> u64 {
+        self.confirmed_sequence + self.unconfirmed_reads.len() as u64
     }
 
     fn is_full(&self) -> bool {
@@ -118,14 +119,15 @@ impl Raft {
     }
 
     fn start_read(&mut self, request: ReadRequest) {
-        if self.config.count_reading_voter && self.is_quorum_with(request.from) {
-            // The requester implicitly confirms the term: in a later term it drops the response.
+        if self.config.count_reader_in_quorum && self.is_quorum_with(request.from) {
+            // No heartbeat is needed to confirm this leader. The requester completes the quorum,
+            // and if it has moved to a later term, it drops the response.
             self.respond_to_read(request, self.log.committed_index());
             return;
         }
 
         self.reads.unconfirmed_reads.push_back((request, self.log.committed_index()));
-        self.reads.acked_rounds.insert(self.config.id, self.reads.latest_round());
+        self.reads.acked_sequences.insert(self.config.id, self.reads.latest_sequence());
         self.confirm_reads();
         self.is_heartbeat_due |= !self.reads.unconfirmed_reads.is_empty();
     }
@@ -145,23 +147,25 @@ impl Raft {
     }
 
     pub(crate) fn handle_read_ack(&mut self, from: MemberId, context: &[u8]) {
-        let Ok(round) = <[u8; 8]>::try_from(context).map(u64::from_le_bytes) else { return };
-        // A number that was never issued confirms nothing.
-        if round <= self.reads.latest_round() {
-            let acked_round = self.reads.acked_rounds.entry(from).or_default();
-            *acked_round = round.max(*acked_round);
+        let Ok(sequence) = <[u8; 8]>::try_from(context).map(u64::from_le_bytes) else { return };
+        // Ignore sequence numbers that this leader has not issued.
+        if sequence <= self.reads.latest_sequence() {
+            let acked_sequence = self.reads.acked_sequences.entry(from).or_default();
+            *acked_sequence = sequence.max(*acked_sequence);
             self.confirm_reads();
         }
     }
 
     fn confirm_reads(&mut self) {
-        let acked_rounds = &self.reads.acked_rounds;
-        let round =
-            self.tracker.conf.quorum_index(|id| acked_rounds.get(&id).copied().unwrap_or_default());
+        let acked_sequences = &self.reads.acked_sequences;
+        let sequence = self
+            .tracker
+            .conf
+            .quorum_index(|id| acked_sequences.get(&id).copied().unwrap_or_default());
 
-        while self.reads.confirmed_round < round {
+        while self.reads.confirmed_sequence < sequence {
             let Some((request, index)) = self.reads.unconfirmed_reads.pop_front() else { break };
-            self.reads.confirmed_round += 1;
+            self.reads.confirmed_sequence += 1;
             self.respond_to_read(request, index);
         }
     }
@@ -197,12 +201,12 @@ impl Raft {
         let ctx = <[u8; 8]>::try_from(entry.data.as_ref())
             .map_err(|_| malformed_error("a foreign context"))?;
 
-        // A read index refers to an entry of the leader's term. If an older entry is committed at
-        // that index, the read would be served from a different history, so it is dropped and later
-        // retried. This is not proof of divergence, because a single upstream voter responds before
-        // it has committed an entry in its term.
+        // A read index refers to an entry of the leader's term. If this member has committed an
+        // older entry at that index, its history may differ from the leader's, so the response is
+        // dropped and the read is retried later. This is not reported as divergence: an upstream
+        // leader that is the only voter responds before it has committed an entry in its term.
         let read_entry_id = EntryId { term: self.term, index: message.index };
-        if self.role == Role::Follower && !self.log.contradicts_committed(read_entry_id) {
+        if self.role == Role::Follower && !self.log.contradicts_committed_entries(read_entry_id) {
             let ctx = u64::from_be_bytes(ctx);
             self.outbox.read_states.push(ReadState { ctx, index: message.index });
         }

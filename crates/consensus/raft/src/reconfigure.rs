@@ -42,7 +42,8 @@ impl Raft {
             return;
         }
 
-        // The new quorum may be smaller, and new members may lack all entries.
+        // A smaller quorum may allow a commit, which triggers appends to all followers. Otherwise
+        // send appends here, because new members need the log.
         if !self.maybe_commit() {
             for to in self.followers() {
                 self.send_append(to, false);

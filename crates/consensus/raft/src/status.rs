@@ -48,7 +48,7 @@ pub struct PeerStatus {
     pub state: ProgressState,
     /// The index of the snapshot on its way, or 0.
     pub pending_snapshot: Index,
-    /// Whether appends wait for a response.
+    /// Whether sending appends is paused until the member responds.
     pub paused: bool,
     /// Whether the member responded since the last quorum check.
     pub recent_active: bool,
@@ -134,8 +134,8 @@ impl Raft {
         let min_matched_index =
             self.tracker.progress.values().map(|progress| progress.matched).min()?;
         let oldest_index = min_matched_index.max(self.log.compacted_index());
-        let (base_index, _) = self.log.base();
-        (oldest_index < base_index).then_some(oldest_index)
+        let (last_evicted_index, _) = self.log.last_evicted();
+        (oldest_index < last_evicted_index).then_some(oldest_index)
     }
 
     /// Whether an unapplied entry, committed or not, removes this member.
@@ -149,14 +149,19 @@ impl Raft {
             })
     }
 
-    /// Whether the unapplied entries exceed [`Config::max_unapplied_bytes`](crate::Config).
+    /// Whether the unapplied entries exceed [`crate::RaftConfig::max_unapplied_bytes`].
     pub fn is_backlog_full(&self) -> bool {
         self.log.unapplied_bytes() > self.config.max_unapplied_bytes
     }
 
-    /// Returns the memory used by the applied and by the unapplied log entries, in bytes.
-    pub fn log_bytes(&self) -> (u64, u64) {
-        (self.log.applied_bytes(), self.log.unapplied_bytes())
+    /// Returns the memory used by log entries that have been applied, in bytes.
+    pub fn applied_bytes(&self) -> u64 {
+        self.log.applied_bytes()
+    }
+
+    /// Returns the memory used by log entries that have not been applied yet, in bytes.
+    pub fn unapplied_bytes(&self) -> u64 {
+        self.log.unapplied_bytes()
     }
 
     /// Whether this member forms a quorum alone.
@@ -169,8 +174,8 @@ impl Raft {
         self.tracker.progress.keys().any(|id| *id != self.config.id)
     }
 
-    /// Whether an entry of the leader's own term is committed. From then on the commit index is up
-    /// to date, and reads are too.
+    /// Whether an entry of the current term is committed. From then on, a leader's commit index is
+    /// up to date and can be used for reads.
     pub fn has_committed_in_term(&self) -> bool {
         self.log.term(self.log.committed_index()) == Some(self.term)
     }

@@ -150,7 +150,7 @@ pub struct ConfChange {
 /// How a [`ConfChangeV2`] takes effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConfChangeTransition {
-    /// A simple change if at most one member changes, else joint with automatic leave.
+    /// Uses a simple change if at most one member changes, and otherwise acts like `JointImplicit`.
     #[default]
     Auto,
     /// A joint configuration that the leader leaves automatically.
@@ -215,8 +215,8 @@ pub struct InitialVoter {
     pub context: Bytes,
 }
 
-/// The sequence number of a storage write. It increases with every [`crate::Output`] that contains
-/// a write. If a write is durable, so are all earlier ones.
+/// The sequence number of a storage write. It increases with every [`crate::RaftOutput`] that
+/// contains a write. If a write is durable, so are all earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WriteId(pub u64);
 

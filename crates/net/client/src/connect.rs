@@ -337,7 +337,7 @@ fn parse_endpoint(endpoint: &str, wants_tls: bool) -> Option<DialTarget> {
         _ => return None,
     };
 
-    let (_, host_port, _) = split_authority(rest);
+    let host_port = split_authority(rest).host_port;
     let (host, port) = host_port.rsplit_once(':')?;
     // Go treats an empty host, as in `:2379`, as the local machine.
     let host = if host.is_empty() { "localhost" } else { host };

@@ -5,7 +5,7 @@ use std::io;
 use std::net::IpAddr;
 
 use mainstay_types::base64;
-use mainstay_types::url::split_authority;
+use mainstay_types::url::{AuthorityParts, split_authority};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
@@ -113,7 +113,7 @@ impl HttpProxy {
     fn parse(text: &str) -> Option<HttpProxy> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let scheme = scheme.to_ascii_lowercase();
-        let (user_info, host_port, _) = split_authority(rest);
+        let AuthorityParts { user_info, host_port, .. } = split_authority(rest);
         let default_port = if scheme == "https" { 443 } else { 80 };
         let (host, port) = split_optional_port(host_port);
         let port = port.map_or(Some(default_port), |port| port.parse().ok())?;

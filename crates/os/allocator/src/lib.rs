@@ -31,8 +31,8 @@ mod ffi {
 /// Index of `mi_option_purge_delay` in mimalloc.h, version 3. The option sets how many milliseconds
 /// memory must be free before an allocation purges it.
 const PURGE_DELAY_OPTION: c_int = 15;
-/// mimalloc's default purge delay. Reading any other value may mean that the index refers to a
-/// different option.
+/// mimalloc's default purge delay. If the option has any other value at startup, it is left alone,
+/// because [`PURGE_DELAY_OPTION`] may be the wrong index for this version of mimalloc.
 const PURGE_DELAY_DEFAULT_MS: c_long = 1_000;
 /// Two weeks, which effectively disables automatic purging. The allocator multiplies the delay and
 /// adds it to a timestamp, so it must not be too large.
@@ -43,7 +43,7 @@ static PURGE_INTERVAL_MS: AtomicU64 = AtomicU64::new(1_000);
 /// Shortens the purge interval if the memory limit is below 4 GiB. In measurements, heavy load
 /// accumulated 70 MiB of freed memory per second.
 pub fn scale_purge_interval(memory_limit_bytes: u64) {
-    // One millisecond per 4 MiB.
+    // The interval is one millisecond for every 4 MiB of the memory limit.
     PURGE_INTERVAL_MS.store((memory_limit_bytes >> 22).clamp(50, 1_000), Ordering::Relaxed);
 }
 

@@ -11,7 +11,7 @@ static INHERITED_SOFT_LIMIT: Mutex<Option<u64>> = Mutex::new(None);
 
 /// Raises the soft limit to one less than the hard limit, as Go does. The usual soft limit of 1,024
 /// only protects programs that call `select`.
-pub(crate) fn raise_limit() {
+pub(crate) fn raise_descriptor_limit() {
     let Rlimit { current: Some(soft_limit), maximum: Some(hard_limit) } =
         getrlimit(Resource::Nofile)
     else {
@@ -37,7 +37,8 @@ pub fn descriptor_limit() -> u64 {
 /// Fails if `/proc` is not mounted, or if no descriptor is available to list it.
 pub fn count_open_descriptors() -> io::Result<u64> {
     const FD_DIRECTORY: &str = "/proc/self/fd";
-    // Since Linux 6.2, the directory's size is the descriptor count. Listing it can take a second.
+    // Since Linux 6.2, the directory's size is the descriptor count. List the directory only on
+    // older kernels, because that can take a second.
     match fs::metadata(FD_DIRECTORY)?.len() {
         0 => Ok(fs::read_dir(FD_DIRECTORY)?.count() as u64),
         count => Ok(count),
@@ -54,7 +55,8 @@ pub fn spawn_child(command: &mut Command) -> io::Result<Child> {
     let Some(inherited_limit) = *limit_guard else { return command.spawn() };
     let raised_limit = descriptor_limit();
 
-    // Setting the limit fails only if another process lowered the hard limit, which then applies.
+    // Errors are ignored. They occur only if another process has lowered the hard limit, and that
+    // lower limit then applies.
     let _ = set_soft_limit(inherited_limit);
     let child = command.spawn();
     let _ = set_soft_limit(raised_limit);

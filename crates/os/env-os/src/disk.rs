@@ -171,16 +171,16 @@ impl File for OsFile {
 
         let mut padded_buffer = vec![0; buf.len() + BLOCK_BYTES];
         let padding = padded_buffer.as_ptr().align_offset(BLOCK_BYTES);
-        let blocks = &mut padded_buffer[padding..padding + buf.len()];
-        match direct_file.read_exact_at(blocks, offset) {
-            // The range is not aligned to the disk's blocks.
+        let aligned_buffer = &mut padded_buffer[padding..padding + buf.len()];
+        match direct_file.read_exact_at(aligned_buffer, offset) {
+            // Direct I/O rejects ranges that are not block-aligned, so use a normal read.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 return self.read_exact_at(offset, buf);
             }
             result => result?,
         }
 
-        buf.copy_from_slice(blocks);
+        buf.copy_from_slice(aligned_buffer);
         Ok(())
     }
 
@@ -251,7 +251,7 @@ pub fn sync_directory(path: impl AsRef<Path>) -> io::Result<()> {
 
     // fdatasync persists directory entries on common file systems, but only fsync guarantees it.
     directory.sync_all().map_err(|error| {
-        if is_unsupported(&error) {
+        if is_unsupported_sync_error(&error) {
             io::Error::new(error.kind(), UnsupportedSyncError(error))
         } else {
             error
@@ -267,7 +267,10 @@ pub fn sync_directory(path: impl AsRef<Path>) -> io::Result<()> {
 /// Fails on I/O errors other than an unsupported sync or a denied permission.
 pub fn sync_directory_if_supported(path: impl AsRef<Path>) -> io::Result<()> {
     match sync_directory(path) {
-        Err(error) if is_unsupported(&error) || error.kind() == io::ErrorKind::PermissionDenied => {
+        Err(error)
+            if is_unsupported_sync_error(&error)
+                || error.kind() == io::ErrorKind::PermissionDenied =>
+        {
             Ok(())
         }
         result => result,
@@ -281,7 +284,7 @@ pub fn sync_directory_if_supported(path: impl AsRef<Path>) -> io::Result<()> {
 )]
 struct UnsupportedSyncError(io::Error);
 
-fn is_unsupported(error: &io::Error) -> bool {
+fn is_unsupported_sync_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 

@@ -32,14 +32,14 @@ impl FileStamp {
 #[derive(Debug)]
 pub struct FileReloader {
     paths: Vec<PathBuf>,
-    /// Stamps from before the last successful load.
+    /// The files' metadata just before the last successful load.
     loaded_stamps: Vec<Option<FileStamp>>,
-    /// Stamps from before the last failed load.
+    /// The files' metadata just before the last failed load.
     failed_stamps: Vec<Option<FileStamp>>,
 }
 
 impl FileReloader {
-    /// Records the current stamps of the files. Call this before loading them for the first time.
+    /// Records the current metadata of the files. Call this before loading them for the first time.
     pub fn new(paths: impl IntoIterator<Item = impl Into<PathBuf>>) -> FileReloader {
         let paths: Vec<PathBuf> = paths.into_iter().map(Into::into).collect();
         FileReloader { loaded_stamps: read_stamps(&paths), paths, failed_stamps: Vec::new() }
@@ -79,10 +79,10 @@ mod tests {
     fn failed_file_reload_is_retried_but_reported_only_once() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        let mut files = FileReloader::new([&path]);
+        let mut reloader = FileReloader::new([&path]);
         std::fs::write(&path, "new").unwrap();
 
-        let results = [Err(1), Err(2), Ok(3), Ok(4)].map(|result| files.reload(|| result));
+        let results = [Err(1), Err(2), Ok(3), Ok(4)].map(|result| reloader.reload(|| result));
         assert_eq!(results, [Some(Err(1)), None, Some(Ok(3)), None]);
     }
 }

@@ -23,14 +23,18 @@ const QUEUED_FILES_MAX: usize = 32;
 /// How many times to check whether all other handles to a removed file have been closed.
 const CLOSE_CHECKS: usize = 10;
 
-/// A removed file, and its directory.
-type RemovedFile = (File, PathBuf);
+/// A file that has been unlinked but is still open.
+struct RemovedFile {
+    file: File,
+    /// The directory that contained the file.
+    dir: PathBuf,
+}
 
 /// Channel to the thread that frees files. `None` if the thread could not be started.
 static QUEUE: LazyLock<Option<SyncSender<RemovedFile>>> = LazyLock::new(|| {
     let (sender, receiver) = sync_channel::<RemovedFile>(QUEUED_FILES_MAX);
     let truncate_files = move || {
-        for (file, dir) in receiver {
+        for RemovedFile { file, dir } in receiver {
             // After an error, closing the file frees its remaining blocks.
             let _ = truncate_gradually(&file, &dir);
         }
@@ -45,14 +49,15 @@ static QUEUE: LazyLock<Option<SyncSender<RemovedFile>>> = LazyLock::new(|| {
 pub(crate) fn enqueue(file: File, path: &Path) {
     if let (Some(sender), Some(dir)) = (&*QUEUE, path.parent()) {
         // If the channel is full, the file is closed here, which frees its blocks immediately.
-        let _ = sender.try_send((file, dir.to_owned()));
+        let _ = sender.try_send(RemovedFile { file, dir: dir.to_owned() });
     }
 }
 
 fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
     // Without this sync, a power failure could bring back a partly truncated file.
     File::open(dir)?.sync_all()?;
-    // A file that is still linked (a hard link, or a symlink's target) may be someone's backup.
+    // Never truncate a file that is still linked (a hard link, or a symlink's target), because it
+    // may be someone's backup.
     let metadata = file.metadata()?;
     if metadata.nlink() != 0 || !wait_until_unused(file) {
         return Ok(());
@@ -68,8 +73,10 @@ fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits briefly for all other handles to be closed, and returns whether they were. A reader such
-/// as `tar` must see the whole file, but the code that removed it may be just about to close it.
+/// Waits briefly for all other handles to be closed, and returns whether they were.
+///
+/// The file must not be truncated while a program such as `tar` is reading it. Waiting helps
+/// because the other handle may instead belong to this process, which is about to close it.
 fn wait_until_unused(file: &File) -> bool {
     for _ in 0..CLOSE_CHECKS {
         if mainstay_file_lease::is_only_handle(file) {

@@ -40,8 +40,8 @@ pub use yield_to_io::wake_after_io;
 /// Sets up the process the way Go's runtime does (docs/design/go-runtime.md). Every binary must
 /// call this first, before starting any thread.
 pub fn prepare_process() {
-    descriptors::raise_limit();
-    signals::set_default_actions();
+    descriptors::raise_descriptor_limit();
+    signals::install_signal_handlers();
     mainstay_name_service::use_builtin_sources();
 }
 

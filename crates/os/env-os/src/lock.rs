@@ -39,7 +39,7 @@ fn set_ofd_lock(file: &File, lock_type: libc::c_int) -> Result<(), Errno> {
         l_type: lock_type as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
         l_start: 0,
-        l_len: 0, // to the end, however far the file grows
+        l_len: 0, // Locks up to the end of the file, even if it grows.
         l_pid: 0,
     };
     fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file)).map(|_| ())

@@ -1,7 +1,8 @@
 //! Panic handling: a panic exits the process unless it occurs in an optional component.
 //!
 //! After a panic, the member's state may be inconsistent and must not be served to clients. The
-//! archive, KMS, insight and tracing only read that state, so they run inside [`contain`].
+//! backup archive, the KMS client, traffic statistics and tracing only read that state. They are
+//! the optional components, and run inside [`contain_panic`].
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,13 +21,13 @@ thread_local! {
 
 /// The error returned when an optional component panics.
 #[derive(Debug, thiserror::Error)]
-#[error("internal error in component {part}, please report it: {message}")]
+#[error("internal error in component {component}, please report it: {message}")]
 pub struct ContainedPanic {
-    part: &'static str,
+    component: &'static str,
     message: String,
 }
 
-/// Installs a hook that prints any panic outside [`contain`] to standard error and then exits.
+/// Installs a hook that prints any panic outside [`contain_panic`] to standard error and exits.
 pub fn exit_on_panic() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -49,15 +50,15 @@ pub fn contain_panic<T>(
     component: &'static str,
     work: impl FnOnce() -> T,
 ) -> Result<T, ContainedPanic> {
-    let was_optional = IN_OPTIONAL_COMPONENT.replace(true);
+    let was_in_optional_component = IN_OPTIONAL_COMPONENT.replace(true);
     let result = catch_unwind(AssertUnwindSafe(|| {
         #[cfg(debug_assertions)]
         inject_panic(component);
         work()
     }));
-    IN_OPTIONAL_COMPONENT.set(was_optional);
+    IN_OPTIONAL_COMPONENT.set(was_in_optional_component);
 
-    result.map_err(|_| ContainedPanic { part: component, message: LAST_PANIC.take() })
+    result.map_err(|_| ContainedPanic { component, message: LAST_PANIC.take() })
 }
 
 /// Prevents panics on this thread from exiting the process. Meant for the threads of an optional
@@ -67,6 +68,7 @@ pub fn contain_panics_on_thread() {
 }
 
 /// Returns the number of panics that were contained instead of exiting the process.
+// RENAME contained_panics=contained_panic_count
 pub fn contained_panics() -> u64 {
     CONTAINED_PANIC_COUNT.load(Ordering::Relaxed)
 }

@@ -7,8 +7,15 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 
-/// Contents of the pipes that were read, by device and inode: a pipe may have several names.
-static PIPE_CONTENTS: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
+/// Identifies a file regardless of its path, because a pipe may have several names.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+/// The contents of the pipes that have already been read.
+static PIPE_CONTENTS: Mutex<BTreeMap<FileId, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 /// Reads a whole file. A pipe or terminal, such as `/dev/stdin` or a shell's `<(...)`, is read only
 /// once, and later calls return the cached contents.
@@ -23,7 +30,7 @@ pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 
     // Hold the lock while reading, or two concurrent readers would each get part of the data.
     let mut pipes = PIPE_CONTENTS.lock();
-    let file_id = (metadata.dev(), metadata.ino());
+    let file_id = FileId { device: metadata.dev(), inode: metadata.ino() };
     if let Some(bytes) = pipes.get(&file_id) {
         return Ok(bytes.clone());
     }

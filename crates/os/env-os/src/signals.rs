@@ -28,19 +28,20 @@ static SHOULD_EXIT_IMMEDIATELY: LazyLock<Arc<AtomicBool>> =
     LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Installs the signal handlers. Errors are ignored, since an unsupported signal is never sent.
-pub(crate) fn set_default_actions() {
+pub(crate) fn install_signal_handlers() {
     // Install no-op handlers instead of `SIG_IGN`, which child processes would inherit.
     for signal in IGNORED_SIGNALS.into_iter().chain(FIRST_REAL_TIME_SIGNAL..=SIGRTMAX()) {
         let _ = register(signal, Arc::default());
     }
 
-    let new_true_flag = || Arc::new(AtomicBool::new(true));
-    // The default action would dump core, exposing all keys and passwords.
-    let _ = register_conditional_shutdown(SIGQUIT, EXIT_CODE, new_true_flag());
+    let always_true_condition = || Arc::new(AtomicBool::new(true));
+    // Exit on `SIGQUIT`, whose default action would dump core and expose all keys and passwords.
+    let _ = register_conditional_shutdown(SIGQUIT, EXIT_CODE, always_true_condition());
 
-    // The kernel discards unhandled signals that are sent to a container's PID 1.
+    // A container's PID 1 needs explicit handlers, because the kernel discards its unhandled
+    // signals.
     if std::process::id() == 1 {
-        let _ = register_conditional_shutdown(SIGHUP, EXIT_CODE, new_true_flag());
+        let _ = register_conditional_shutdown(SIGHUP, EXIT_CODE, always_true_condition());
         for signal in [SIGTERM, SIGINT] {
             let _ = register_conditional_shutdown(
                 signal,
@@ -50,7 +51,7 @@ pub(crate) fn set_default_actions() {
         }
     }
 
-    // A process inherits the blocked signals of its parent.
+    // Unblock the termination signals, in case the parent process had blocked them.
     let termination_signals = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
     let _ = SigSet::from_iter(termination_signals).thread_unblock();
 }

@@ -50,10 +50,10 @@ fn disk_creates_private_files_and_enforces_open_mode() {
 }
 
 #[test]
-fn remove_in_background_unlinks_immediately_and_frees_space_later() {
+fn background_file_removal_unlinks_immediately_and_frees_space_later() {
     let dir = TestDir::new();
     dir.create_file("a").allocate(9 << 20).unwrap();
-    // Unlike a reader, this descriptor does not prevent the truncation.
+    // An `O_PATH` descriptor can observe the file's size without preventing the truncation.
     let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
     let file = rustix::fs::open(dir.path.join("a"), flags, rustix::fs::Mode::empty()).unwrap();
 
@@ -68,7 +68,7 @@ fn remove_in_background_unlinks_immediately_and_frees_space_later() {
 }
 
 #[test]
-fn file_reads_reflect_write_allocate_and_truncate() {
+fn file_reads_reflect_writes_allocation_and_truncation() {
     let dir = TestDir::new();
     let file = dir.create_file("a");
     file.write_at(3, b"hello").unwrap();
@@ -147,16 +147,16 @@ fn file_lock_is_exclusive_and_released_on_drop() {
 
 /// A forked child holds a duplicate of each descriptor until it calls `exec`.
 #[test]
-fn drop_releases_file_lock_despite_duplicate_descriptor() {
+fn dropping_file_releases_lock_despite_duplicate_descriptor() {
     for kind in [LockKind::OpenFileDescription, LockKind::Flock] {
         let dir = TestDir::new();
         let other_handle = dir.create_file("a");
         let duplicate_handle =
             std::fs::File::options().write(true).open(dir.path.join("a")).unwrap();
-        let holder = OsFile::new(duplicate_handle.try_clone().unwrap());
-        assert!(holder.try_lock(kind).unwrap());
+        let locked_file = OsFile::new(duplicate_handle.try_clone().unwrap());
+        assert!(locked_file.try_lock(kind).unwrap());
 
-        drop(holder);
+        drop(locked_file);
         assert!(other_handle.try_lock(kind).unwrap());
     }
 }

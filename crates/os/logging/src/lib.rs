@@ -11,8 +11,8 @@
 //! unquoted. If a field name ends in [`JSON_SUFFIX`], the suffix is removed and the value is
 //! written as raw JSON; [`json_strings`] builds such values. Times are in UTC. Spans are ignored.
 
-mod backups;
 mod line;
+mod rotated_files;
 mod sampler;
 mod sink;
 mod systemd;

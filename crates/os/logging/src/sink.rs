@@ -9,7 +9,7 @@ use mainstay_env_os::BlockingStream;
 use tracing::Level;
 
 use crate::LogDestination;
-use crate::backups::{Compressor, RotatedFiles};
+use crate::rotated_files::{Compressor, RotatedFiles};
 use crate::systemd::send_to_journal;
 
 /// Determines when a log file is rotated, and how rotated files are kept.
@@ -45,8 +45,8 @@ impl Sink {
             LogDestination::Stdout => Sink::Writer(Box::new(BlockingStream(io::stdout()))),
             LogDestination::Journal => Sink::Journal,
             LogDestination::File(path) => {
-                // Upstream creates the directory only if rotation is enabled. If that fails,
-                // `LogFile::open` returns an error that includes the path.
+                // Like upstream, create the directory only if rotation is enabled. An error can be
+                // ignored here, because `LogFile::open` then fails and reports the path.
                 if rotation.is_some()
                     && let Some(directory) = path.parent()
                 {
@@ -82,9 +82,9 @@ pub struct LogFile {
     file_len: u64,
     rotation: Option<RotationPolicy>,
     mode: u32,
-    backups: RotatedFiles,
+    rotated_files: RotatedFiles,
     /// The timestamp in the name of the most recently rotated file.
-    last_stamp_micros: i64,
+    last_timestamp_micros: i64,
     /// Present only with [`RotationPolicy::compress`].
     compressor: Option<Compressor>,
 }
@@ -102,11 +102,11 @@ impl LogFile {
         let file = open_for_append(path, mode).map_err(add_path_context)?;
         let file_len = file.metadata().map_err(add_path_context)?.len();
 
-        let backups =
+        let rotated_files =
             RotatedFiles::for_log_file(path, rotation.is_some_and(|rotation| rotation.local_time));
         let should_compress = rotation.is_some_and(|rotation| rotation.compress);
         let compressor =
-            if should_compress { Some(Compressor::start(backups.clone())?) } else { None };
+            if should_compress { Some(Compressor::start(rotated_files.clone())?) } else { None };
 
         Ok(LogFile {
             path: path.to_owned(),
@@ -114,8 +114,8 @@ impl LogFile {
             file_len,
             rotation,
             mode,
-            backups,
-            last_stamp_micros: i64::MIN,
+            rotated_files,
+            last_timestamp_micros: i64::MIN,
             compressor,
         })
     }
@@ -162,20 +162,20 @@ impl LogFile {
     fn rotate(&mut self, rotation: RotationPolicy, now_micros: i64) -> io::Result<()> {
         // Two rotations within a millisecond would produce the same name, so use the next free
         // timestamp. Timestamps must never decrease, or the newest file would be pruned first.
-        let mut stamp_micros = now_micros.max(self.last_stamp_micros.saturating_add(1000));
-        while self.backups.exists_at(stamp_micros) {
-            stamp_micros += 1000;
+        let mut timestamp_micros = now_micros.max(self.last_timestamp_micros.saturating_add(1000));
+        while self.rotated_files.exists_with_timestamp(timestamp_micros) {
+            timestamp_micros += 1000;
         }
 
-        fs::rename(&self.path, self.backups.path(stamp_micros))?;
-        self.last_stamp_micros = stamp_micros;
+        fs::rename(&self.path, self.rotated_files.path(timestamp_micros))?;
+        self.last_timestamp_micros = timestamp_micros;
         self.file = open_for_append(&self.path, self.mode)?;
         self.file_len = 0;
 
         if let Some(compressor) = &self.compressor {
             compressor.wake();
         }
-        self.backups.prune(rotation, now_micros)
+        self.rotated_files.prune(rotation, now_micros)
     }
 }
 

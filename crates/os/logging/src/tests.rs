@@ -105,7 +105,7 @@ fn console_format_separates_with_tabs_and_escapes_newlines() {
 }
 
 #[test]
-fn logging_from_display_impl_keeps_outer_line_intact() {
+fn log_line_stays_intact_when_formatting_its_field_also_logs() {
     struct LogsWhenDisplayed;
     impl std::fmt::Display for LogsWhenDisplayed {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -172,7 +172,7 @@ fn log_rotation_renames_full_files_and_prunes_oldest() {
 
 /// The file names match lumberjack's, and `gunzip` can read the files.
 #[test]
-fn rotated_logs_are_compressed_and_count_once_toward_backups_max() {
+fn rotated_log_files_are_compressed_and_pruned() {
     let dir = std::env::temp_dir().join(format!("mainstay-log-gz-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let path = dir.join("etcd.log");
@@ -225,7 +225,8 @@ proptest::proptest! {
     /// Whatever string a client supplies, the output is a single line of valid JSON.
     #[test]
     fn arbitrary_log_field_round_trips_as_single_json_line(text in ".*") {
-        let line = capture_log(LevelFilter::INFO, LogLineFormat::Json, || tracing::info!(key = %text, "m"));
+        let log_text = || tracing::info!(key = %text, "m");
+        let line = capture_log(LevelFilter::INFO, LogLineFormat::Json, log_text);
         assert_eq!(line.matches('\n').count(), 1);
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["key"].as_str(), Some(text.as_str()));

@@ -12,7 +12,7 @@ pub fn push_timestamp(out: &mut String, unix_micros: i64) {
 }
 
 /// Formats a timestamp for the name of a rotated file, in the form `2006-01-02T15-04-05.000`.
-pub(crate) fn file_stamp(unix_micros: i64) -> String {
+pub(crate) fn format_file_timestamp(unix_micros: i64) -> String {
     timestamp(unix_micros).strftime("%Y-%m-%dT%H-%M-%S%.3f").to_string()
 }
 
@@ -45,6 +45,6 @@ mod tests {
             assert_eq!(out, expected);
         }
 
-        assert_eq!(file_stamp(951_782_400_012_000), "2000-02-29T00-00-00.012");
+        assert_eq!(format_file_timestamp(951_782_400_012_000), "2000-02-29T00-00-00.012");
     }
 }

@@ -1,8 +1,8 @@
 //! Prometheus metrics, built on `prometheus-client`.
 //!
 //! Start with [`declare!`], which defines metrics that any thread can update. Each scrape builds a
-//! [`MetricsTable`] from those metrics and from values read on demand, such as the database size. This
-//! crate defines no metrics of its own, and does not know how they are served.
+//! [`MetricsTable`] from those metrics and from values read on demand, such as the database size.
+//! This crate defines no metrics of its own, and does not know how they are served.
 
 mod histogram;
 mod table;
@@ -12,7 +12,8 @@ pub use prometheus_client::metrics::counter::Counter;
 pub use prometheus_client::metrics::gauge::Gauge;
 pub use table::{Labels, Metric, MetricSample, MetricsTable, Type};
 
-/// Defines a struct of metrics, its `Default`, and `report`, which adds all of them to a [`MetricsTable`].
+/// Defines a struct of metrics, with a `Default` implementation and a `report` method that adds all
+/// the metrics to a [`MetricsTable`].
 ///
 /// Each metric needs a one-line doc comment, which becomes its help text. A histogram's arguments
 /// are passed to [`Histogram::exponential`]. Fields under `others` must be reported by the caller.

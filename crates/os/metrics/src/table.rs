@@ -21,7 +21,7 @@ pub enum MetricSample {
     Value(Labels, f64),
     /// The buckets of a histogram.
     Buckets {
-        /// Labels besides `le`.
+        /// All labels except `le`, which holds each bucket's upper bound.
         labels: Labels,
         /// Inclusive upper bounds.
         bounds: Vec<f64>,
@@ -168,14 +168,14 @@ impl MetricFamily {
     fn into_text(self) -> String {
         // The library appends `_total` to every counter, but some etcd counters lack that suffix.
         let name = self.name;
-        let is_renamed = matches!(self.kind, Type::Counter) && !name.ends_with("_total");
+        let gets_unwanted_suffix = matches!(self.kind, Type::Counter) && !name.ends_with("_total");
 
         let mut registry = Registry::default();
         let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("writing to a String cannot fail");
 
-        if is_renamed { text.replace(&format!("{name}_total"), name) } else { text }
+        if gets_unwanted_suffix { text.replace(&format!("{name}_total"), name) } else { text }
     }
 }
 

@@ -4,7 +4,7 @@
 //! request goes through a `CONNECT` tunnel.
 
 use mainstay_dial::{basic_authorization, open_tunnel};
-use mainstay_types::url::split_authority;
+use mainstay_types::url::{AuthorityParts, split_authority};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::discovery_error::DiscoveryError;
@@ -33,7 +33,7 @@ impl ProxyEndpoint {
             Some(("http", rest)) => (false, rest),
             _ => (false, text),
         };
-        let (user, host_port, _) = split_authority(rest);
+        let AuthorityParts { user_info: user, host_port, .. } = split_authority(rest);
         let target = HttpTarget::from_authority(uses_tls, host_port)
             .ok_or_else(|| DiscoveryError::InvalidProxy(text.to_owned()))?;
         let authorization = user.map(basic_authorization);

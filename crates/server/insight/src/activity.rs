@@ -12,7 +12,7 @@ use mainstay_proto::Message as _;
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::{
     INSIGHT_EVENTS_MAX, INSIGHT_PERIOD_BYTES_MAX, INSIGHT_ROWS_MAX, INSIGHT_SLOW_MAX,
-    INSIGHT_TIERS, INSIGHT_WRITERS_MAX,
+    INSIGHT_TIERS, INSIGHT_WRITERS_MAX, RetentionTier,
 };
 
 use crate::period::{encode_period, merge_periods, trim_period};
@@ -98,10 +98,10 @@ pub struct ActivityHistory {
 
 impl ActivityHistory {
     pub(crate) fn new(event_receiver: Receiver<pb::Event>, now_ms: i64) -> ActivityHistory {
-        let new_tier = |(seconds, periods_max): (i64, usize)| ResolutionTier {
+        let new_tier = |tier: RetentionTier| ResolutionTier {
             // Subtract half a second, because timer jitter can end an interval slightly early.
-            period_ms: seconds * 1000 - 500,
-            periods_max,
+            period_ms: tier.interval_seconds * 1000 - 500,
+            periods_max: tier.interval_count,
             closed_periods: VecDeque::new(),
             open_period: None,
         };

@@ -3,7 +3,9 @@
 
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_cli::quote::quote;
-use mainstay_types::url::{ParseUrlError, Scheme, split_authority, split_host_port};
+use mainstay_types::url::{
+    AuthorityParts, ParseUrlError, Scheme, split_authority, split_host_port,
+};
 
 /// Validates a comma-separated list of peer URLs.
 ///
@@ -62,7 +64,7 @@ fn parse_url(url: &str) -> anyhow::Result<UrlParts<'_>> {
     let Some(authority) = authority else {
         return Ok(UrlParts { scheme, host: "", path: remainder });
     };
-    let (_, host, path) = split_authority(authority);
+    let AuthorityParts { host_port: host, suffix: path, .. } = split_authority(authority);
     validate_host(host)?;
     Ok(UrlParts { scheme, host, path })
 }

@@ -9,7 +9,7 @@ use mainstay_raft::{
 use mainstay_raft_node::{Effect, RaftInput, RaftNode, RaftNodeConfig, RefuseReason};
 use mainstay_types::{Index, MemberId, Term};
 
-use crate::voters;
+use crate::conf_with_voters;
 
 /// Maximum bytes of unapplied entries on each member of a [`TestCluster`].
 pub(crate) const BACKLOG_BYTES_MAX: u64 = 1 << 20;
@@ -41,12 +41,15 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    pub(crate) fn new(count: u64) -> TestCluster {
-        TestCluster::with_config(count, |_| {})
+    pub(crate) fn new(member_count: u64) -> TestCluster {
+        TestCluster::with_config(member_count, |_| {})
     }
 
-    pub(crate) fn with_config(count: u64, configure: impl Fn(&mut RaftNodeConfig)) -> TestCluster {
-        let members = (1..=count).map(|id| {
+    pub(crate) fn with_config(
+        member_count: u64,
+        configure: impl Fn(&mut RaftNodeConfig),
+    ) -> TestCluster {
+        let members = (1..=member_count).map(|id| {
             let mut config = RaftNodeConfig::new(MemberId(id));
             config.catchup_entries = 5;
             config.snapshot_count = 50;
@@ -54,8 +57,8 @@ impl TestCluster {
             config.read_epoch = id << 32;
             configure(&mut config);
 
-            let conf_state = voters(count);
-            let log_start = InitialRaftLog {
+            let conf_state = conf_with_voters(member_count);
+            let initial_log = InitialRaftLog {
                 snapshot_index: Index(1),
                 snapshot_term: Term(1),
                 ..InitialRaftLog::default()
@@ -63,7 +66,7 @@ impl TestCluster {
             let hard_state = HardState { term: Term(1), commit: Index(1), ..HardState::default() };
             (
                 MemberId(id),
-                RaftNode::new(config, hard_state, conf_state, log_start)
+                RaftNode::new(config, hard_state, conf_state, initial_log)
                     .expect("the initial state is consistent"),
             )
         });
@@ -104,9 +107,9 @@ impl TestCluster {
     pub(crate) fn execute_effect(&mut self, id: MemberId, effect: Effect) {
         match effect {
             Effect::Persist { .. } if self.stalled_disks.contains(&id) => {}
-            Effect::Persist { snapshot, mark, then_send, .. } => {
+            Effect::Persist { snapshot, mark: write_id, then_send, .. } => {
                 self.in_flight.extend(then_send);
-                self.feed(id, RaftInput::Persisted(mark));
+                self.feed(id, RaftInput::Persisted(write_id));
                 if let Some(snapshot) = snapshot {
                     self.installed_snapshots.insert(id, snapshot.index);
                     self.applied.remove(&id);

@@ -15,18 +15,23 @@ use crate::cluster::{BACKLOG_BYTES_MAX, ConfirmedRead, TestCluster};
 
 const LOCAL_ID: MemberId = MemberId(1);
 
-fn voters(count: u64) -> ConfState {
+fn conf_with_voters(count: u64) -> ConfState {
     ConfState { voters: (1..=count).map(MemberId).collect(), ..ConfState::default() }
 }
 
 fn new_member(voter_count: u64, configure: impl Fn(&mut RaftNodeConfig)) -> RaftNode {
     let mut config = RaftNodeConfig::new(LOCAL_ID);
     configure(&mut config);
-    RaftNode::new(config, HardState::default(), voters(voter_count), InitialRaftLog::default())
-        .expect("the initial state is consistent")
+    RaftNode::new(
+        config,
+        HardState::default(),
+        conf_with_voters(voter_count),
+        InitialRaftLog::default(),
+    )
+    .expect("the initial state is consistent")
 }
 
-fn data(text: &str) -> Bytes {
+fn payload(text: &str) -> Bytes {
     Bytes::from(text.to_owned())
 }
 
@@ -42,7 +47,9 @@ fn persist_and_apply(member: &mut RaftNode) -> Vec<Effect> {
 
         for effect in effects {
             match effect {
-                Effect::Persist { mark, .. } => member.feed(RaftInput::Persisted(mark)),
+                Effect::Persist { mark: write_id, .. } => {
+                    member.feed(RaftInput::Persisted(write_id))
+                }
                 Effect::Apply(entries) => {
                     let last_index = entries.last().expect("apply batches are never empty").index;
                     member.feed(RaftInput::Applied(last_index));
@@ -82,20 +89,21 @@ fn sole_voter_becomes_leader_after_first_persist() {
 }
 
 #[test]
-fn proposals_fed_before_flush_share_one_persist() {
+fn batched_proposals_share_one_disk_write() {
     let mut member = new_leader(|_| {});
     for id in 0..100 {
-        member.feed(RaftInput::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x") });
     }
 
     let mut effects = Vec::new();
     member.flush(&mut effects);
-    let [Effect::Persist { entries, must_sync: true, mark, .. }] = effects.as_slice() else {
+    let [Effect::Persist { entries, must_sync: true, mark: write_id, .. }] = effects.as_slice()
+    else {
         panic!("{effects:?}");
     };
     assert_eq!(entries.len(), 100);
 
-    member.feed(RaftInput::Persisted(*mark));
+    member.feed(RaftInput::Persisted(*write_id));
     effects.clear();
     member.flush(&mut effects);
     let [Effect::Apply(entries)] = effects.as_slice() else { panic!("{effects:?}") };
@@ -103,7 +111,7 @@ fn proposals_fed_before_flush_share_one_persist() {
 }
 
 #[test]
-fn snapshots_follow_snapshot_count_and_never_overlap() {
+fn snapshots_are_taken_one_at_a_time_at_configured_interval() {
     let mut member = new_leader(|config| {
         config.snapshot_count = 10;
         config.catchup_entries = 5;
@@ -111,7 +119,7 @@ fn snapshots_follow_snapshot_count_and_never_overlap() {
 
     let mut snapshot_indexes = Vec::new();
     for id in 0..400 {
-        member.feed(RaftInput::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x") });
         for effect in persist_and_apply(&mut member) {
             match effect {
                 Effect::TakeSnapshot { index } => snapshot_indexes.push(index),
@@ -142,16 +150,18 @@ fn snapshots_follow_snapshot_count_and_never_overlap() {
 fn proposal_is_refused_when_apply_backlog_exceeds_limit() {
     let mut member = new_leader(|config| config.apply_backlog_max = 10);
     for id in 0..12 {
-        member.feed(RaftInput::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x") });
     }
 
     // Persist and commit the entries without applying them.
     let mut effects = Vec::new();
     member.flush(&mut effects);
-    let Some(Effect::Persist { mark, .. }) = effects.first() else { panic!("{effects:?}") };
-    member.feed(RaftInput::Persisted(*mark));
+    let Some(Effect::Persist { mark: write_id, .. }) = effects.first() else {
+        panic!("{effects:?}")
+    };
+    member.feed(RaftInput::Persisted(*write_id));
 
-    member.feed(RaftInput::Propose { id: 99, data: data("y") });
+    member.feed(RaftInput::Propose { id: 99, data: payload("y") });
     effects.clear();
     member.flush(&mut effects);
     let expected = Effect::Refuse { id: 99, reason: RefuseReason::ApplyBacklog };
@@ -165,7 +175,7 @@ fn proposals_without_leader_stay_queued_until_timeout_or_election() {
         config.proposals_waiting_bytes = 2 * ITEM_OVERHEAD_BYTES;
     });
     for id in 1..=3 {
-        member.feed(RaftInput::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x") });
     }
 
     let collect_refused_ids = |effects: Vec<Effect>| -> Vec<u64> {
@@ -184,7 +194,7 @@ fn proposals_without_leader_stay_queued_until_timeout_or_election() {
     assert_eq!(collect_refused_ids(persist_and_apply(&mut member)), [1, 2]);
 
     // Once there is a leader, waiting proposals are forwarded to it.
-    member.feed(RaftInput::Propose { id: 4, data: data("z") });
+    member.feed(RaftInput::Propose { id: 4, data: payload("z") });
     member.feed(heartbeat(MemberId(2), Term(5)));
     let messages = take_sent_messages(&mut member);
     assert!(
@@ -202,9 +212,9 @@ fn invalid_peer_message_is_reported_as_ignored() {
 }
 
 #[test]
-fn lone_leader_confirms_read_index_immediately() {
+fn single_voter_confirms_read_index_immediately() {
     let mut member = new_leader(|config| config.read_epoch = u64::MAX - 1);
-    member.feed(RaftInput::Propose { id: 1, data: data("x") });
+    member.feed(RaftInput::Propose { id: 1, data: payload("x") });
     persist_and_apply(&mut member);
 
     member.feed(RaftInput::ReadIndex(7));
@@ -226,7 +236,7 @@ fn conf_change_takes_effect_only_if_state_machine_accepts_it() {
     let index = Index(2);
     let rejected_change = ConfChange { node: MemberId::NONE, ..change.clone() };
     member.feed(RaftInput::ConfChangeApplied { index, change: rejected_change });
-    assert_eq!(member.conf_state(), voters(1));
+    assert_eq!(member.conf_state(), conf_with_voters(1));
 
     member.feed(RaftInput::ConfChangeApplied { index, change });
     assert_eq!(member.conf_state().learners, [MemberId(2)]);
@@ -237,7 +247,7 @@ fn stale_conf_change_does_not_alter_voters_from_newer_snapshot() {
     let mut member = new_member(2, |_| {});
     let index = Index(50);
     let term = Term(3);
-    let snapshot = Snapshot { index, term, conf_state: voters(3), data: Bytes::new() };
+    let snapshot = Snapshot { index, term, conf_state: conf_with_voters(3), data: Bytes::new() };
     member.feed(RaftInput::Peer(Message {
         kind: MessageKind::Snap,
         from: MemberId(2),
@@ -249,11 +259,11 @@ fn stale_conf_change_does_not_alter_voters_from_newer_snapshot() {
 
     let change = add_learner_change(MemberId(3));
     member.feed(RaftInput::ConfChangeApplied { index: Index(7), change });
-    assert_eq!(member.conf_state(), voters(3));
+    assert_eq!(member.conf_state(), conf_with_voters(3));
 }
 
 #[test]
-fn proposals_are_queued_without_loss_while_follower_appliers_stall() {
+fn leader_queues_proposals_while_followers_stop_applying_entries() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -283,7 +293,7 @@ fn proposals_are_queued_without_loss_while_follower_appliers_stall() {
 
 /// A rejection would make the leader send the dropped entries again after every heartbeat.
 #[test]
-fn follower_sends_no_append_rejection_while_backlog_is_full() {
+fn overloaded_follower_drops_appends_without_rejecting_them() {
     let mut member = new_member(3, |config| config.raft.max_unapplied_bytes = 100);
     let term = Term(1);
     let append = Message {
@@ -319,7 +329,7 @@ fn follower_sends_no_append_rejection_while_backlog_is_full() {
 }
 
 #[test]
-fn applied_entries_beyond_catchup_bytes_are_evicted_from_memory() {
+fn applied_entries_are_evicted_when_over_memory_limit() {
     let mut member = new_leader(|config| config.catchup_bytes = 10_000);
     for id in 0..20 {
         member.feed(RaftInput::Propose { id, data: Bytes::from(vec![7; 4_000]) });
@@ -336,7 +346,8 @@ fn remove_node_change(node: MemberId) -> ConfChange {
     ConfChange { kind: ConfChangeKind::RemoveNode, node, ..ConfChange::default() }
 }
 
-/// A removed member shuts down, but a leader that lost the commit in a crash would need its vote.
+/// A removed member shuts down. If the leader then crashed and forgot that the removal was
+/// committed, it could need that member's vote, so it must sync the commit index first.
 #[test]
 fn member_removal_is_not_applied_until_leader_syncs_commit_index() {
     let mut cluster = TestCluster::new(3);
@@ -353,11 +364,11 @@ fn member_removal_is_not_applied_until_leader_syncs_commit_index() {
 
     let status = cluster.members[&leader].status();
     assert_eq!(status.commit, status.last, "the followers form a quorum");
-    assert!(cluster.members.values().all(|member| member.conf_state() == voters(3)));
+    assert!(cluster.members.values().all(|member| member.conf_state() == conf_with_voters(3)));
 }
 
 #[test]
-fn startup_infers_commit_of_first_of_two_conf_changes() {
+fn startup_treats_conf_change_as_committed_if_another_follows_it() {
     let removal_entry = |index, node| Entry {
         term: Term(2),
         index: Index(index),
@@ -365,13 +376,14 @@ fn startup_infers_commit_of_first_of_two_conf_changes() {
         data: remove_node_change(MemberId(node)).encode(),
     };
 
-    let log_start = InitialRaftLog {
+    let initial_log = InitialRaftLog {
         entries: vec![removal_entry(1, 5), removal_entry(2, 4)],
         ..InitialRaftLog::default()
     };
     let hard_state = HardState { term: Term(2), ..HardState::default() };
-    let member = RaftNode::new(RaftNodeConfig::new(LOCAL_ID), hard_state, voters(5), log_start)
-        .expect("the initial state is consistent");
+    let member =
+        RaftNode::new(RaftNodeConfig::new(LOCAL_ID), hard_state, conf_with_voters(5), initial_log)
+            .expect("the initial state is consistent");
     assert_eq!(member.status().commit, Index(1));
 }
 
@@ -384,23 +396,23 @@ fn proposal_during_leadership_transfer_is_applied_exactly_once() {
     let successor = cluster.offline_members[0];
 
     cluster.feed(leader, RaftInput::TransferLeader(successor));
-    cluster.feed(leader, RaftInput::Propose { id: 5, data: data("kept") });
+    cluster.feed(leader, RaftInput::Propose { id: 5, data: payload("kept") });
     assert_eq!(cluster.refusals, [], "the proposal should be queued");
 
     cluster.offline_members.clear();
     cluster.run_ticks(40);
     let count_copies =
-        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == data("kept")).count();
+        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == payload("kept")).count();
     assert!(
         cluster.applied.values().all(|entries| count_copies(entries) == 1),
         "applied once everywhere"
     );
 }
 
-/// A leader whose disk hangs would delay every write, even if the others have stored it. A member
-/// applies only entries that are in its own log.
+/// A leader whose disk hangs would delay every write, even if the followers have stored it, because
+/// a member applies only entries that are durable in its own log.
 #[test]
-fn leader_transfers_leadership_when_disk_stalls_on_conf_change_commit() {
+fn leader_transfers_leadership_when_disk_stalls_during_conf_change() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -416,7 +428,7 @@ fn leader_transfers_leadership_when_disk_stalls_on_conf_change_commit() {
 }
 
 #[test]
-fn two_voter_leader_ignores_transfer_while_own_removal_is_pending() {
+fn leader_being_removed_from_two_voter_cluster_refuses_leadership_transfer() {
     let mut cluster = TestCluster::new(2);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -433,7 +445,7 @@ fn two_voter_leader_ignores_transfer_while_own_removal_is_pending() {
 }
 
 #[test]
-fn two_voter_leader_allows_transfer_while_learner_addition_is_pending() {
+fn pending_learner_addition_does_not_block_leadership_transfer() {
     let mut cluster = TestCluster::new(2);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -457,13 +469,13 @@ fn followers(leader: MemberId) -> [MemberId; 2] {
 /// Advances the cluster by `ticks`, submitting a proposal to `member` before each tick.
 fn propose_each_tick(cluster: &mut TestCluster, member: MemberId, ticks: u64) {
     for id in 0..ticks {
-        cluster.feed(member, RaftInput::Propose { id, data: data("x") });
+        cluster.feed(member, RaftInput::Propose { id, data: payload("x") });
         cluster.run_ticks(1);
     }
 }
 
 #[test]
-fn leader_with_stalled_disk_transfers_to_only_reachable_follower() {
+fn leader_with_stalled_disk_transfers_leadership_to_reachable_follower() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -477,14 +489,14 @@ fn leader_with_stalled_disk_transfers_to_only_reachable_follower() {
     assert_eq!(
         cluster.applied[&unreachable_follower]
             .iter()
-            .filter(|entry| entry.data == data("x"))
+            .filter(|entry| entry.data == payload("x"))
             .count(),
         15
     );
 }
 
 #[test]
-fn leader_with_stalled_disk_stays_if_successor_needs_its_vote() {
+fn leader_with_stalled_disk_keeps_leadership_if_election_needs_its_vote() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -502,7 +514,7 @@ fn leader_with_stalled_disk_stays_if_successor_needs_its_vote() {
 }
 
 #[test]
-fn resumed_leader_forwards_proposals_to_successor() {
+fn leader_replaced_while_paused_forwards_proposals_to_new_leader() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let paused_id = cluster.leader();
@@ -514,9 +526,9 @@ fn resumed_leader_forwards_proposals_to_successor() {
     cluster.offline_members.clear();
 
     cluster.feed(paused_id, RaftInput::Resumed);
-    cluster.feed(paused_id, RaftInput::Propose { id: 1, data: data("x") });
+    cluster.feed(paused_id, RaftInput::Propose { id: 1, data: payload("x") });
     cluster.run_ticks(5);
-    assert!(cluster.applied[&paused_id].iter().any(|entry| entry.data == data("x")));
+    assert!(cluster.applied[&paused_id].iter().any(|entry| entry.data == payload("x")));
 }
 
 #[test]
@@ -536,8 +548,9 @@ fn follower_with_stalled_disk_does_not_campaign() {
     }
 }
 
+/// The followers' disks stall shortly after the leader's, so they are a few entries ahead.
 #[test]
-fn leader_stays_when_follower_disks_stall_shortly_after_its_own() {
+fn leader_keeps_leadership_when_all_disks_stall() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -554,7 +567,7 @@ fn leader_stays_when_follower_disks_stall_shortly_after_its_own() {
 }
 
 #[test]
-fn leader_with_stalled_applier_transfers_only_to_caught_up_voter() {
+fn leader_that_cannot_apply_entries_transfers_leadership_to_caught_up_voter() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -572,24 +585,24 @@ fn leader_with_stalled_applier_transfers_only_to_caught_up_voter() {
 }
 
 #[test]
-fn only_leader_detects_that_quorum_depends_on_full_disk() {
+fn leader_detects_when_quorum_needs_member_with_full_disk() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
-    let [full_follower, healthy_follower] = followers(leader);
+    let [disk_full_follower, healthy_follower] = followers(leader);
     let poll_full_disk_dependency = |cluster: &mut TestCluster| {
         cluster.run_ticks(12);
-        [leader, full_follower].map(|id| cluster.members[&id].quorum_depends_on_full_disk())
+        [leader, disk_full_follower].map(|id| cluster.members[&id].quorum_depends_on_full_disk())
     };
 
-    cluster.feed(full_follower, RaftInput::DiskFull(true));
-    cluster.broken_link = Some([full_follower, healthy_follower]);
+    cluster.feed(disk_full_follower, RaftInput::DiskFull(true));
+    cluster.broken_link = Some([disk_full_follower, healthy_follower]);
     assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(false), None]);
 
     cluster.offline_members.push(healthy_follower);
     assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(true), None]);
 
-    cluster.feed(full_follower, RaftInput::DiskFull(false));
+    cluster.feed(disk_full_follower, RaftInput::DiskFull(false));
     assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(false), None]);
 }
 
@@ -607,19 +620,19 @@ fn member_with_longer_election_timeout_campaigns_later() {
     }
     cluster.run_ticks(3);
 
-    // Members 2 and 3 have the shorter timeout, so one succeeds the other.
+    // Members 2 and 3 have the shorter timeout, so whichever was not the leader is elected.
     let expected_leader = MemberId(5 - leader.0);
     assert_eq!(cluster.members[&LOCAL_ID].status().leader, Some(expected_leader));
 }
 
 #[test]
-fn proposal_is_still_sent_when_leader_exits_before_flush() {
+fn follower_forwards_accepted_proposal_even_if_leader_has_exited() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
     let follower = cluster.members.get_mut(&followers(leader)[0]).expect("the member exists");
 
-    follower.feed(RaftInput::Propose { id: 1, data: data("x") });
+    follower.feed(RaftInput::Propose { id: 1, data: payload("x") });
     follower.feed(RaftInput::PeerExited(leader));
     let messages = take_sent_messages(follower);
     assert!(
@@ -628,8 +641,9 @@ fn proposal_is_still_sent_when_leader_exits_before_flush() {
     );
 }
 
+/// With two voters, the remaining one depends on the leader to learn that the removal is committed.
 #[test]
-fn two_voter_leader_with_stalled_disk_stays_during_own_removal() {
+fn leader_being_removed_keeps_leadership_despite_stalled_disk() {
     let mut cluster = TestCluster::new(2);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -642,7 +656,7 @@ fn two_voter_leader_with_stalled_disk_stays_during_own_removal() {
 }
 
 #[test]
-fn former_leader_forwards_proposals_queued_by_full_backlog() {
+fn former_leader_forwards_queued_proposals_to_new_leader() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
@@ -654,10 +668,10 @@ fn former_leader_forwards_proposals_queued_by_full_backlog() {
         RaftInput::Propose { id: 1, data: vec![7; BACKLOG_BYTES_MAX as usize].into() },
     );
     cluster.run_ticks(2);
-    cluster.feed(new_leader, RaftInput::Propose { id: 2, data: data("held") });
+    cluster.feed(new_leader, RaftInput::Propose { id: 2, data: payload("held") });
     cluster.run_ticks(2);
     let is_applied = |cluster: &TestCluster| {
-        cluster.applied[&new_leader].iter().any(|entry| entry.data == data("held"))
+        cluster.applied[&new_leader].iter().any(|entry| entry.data == payload("held"))
     };
     assert!(!is_applied(&cluster));
 
@@ -676,7 +690,7 @@ fn leader_transfers_leadership_after_write_stalls_for_election_timeout() {
     cluster.run_ticks(60);
     assert_eq!(cluster.leader(), leader, "an idle leader does not need its disk");
 
-    cluster.feed(leader, RaftInput::Propose { id: 5, data: data("slow") });
+    cluster.feed(leader, RaftInput::Propose { id: 5, data: payload("slow") });
     cluster.run_ticks(9);
     assert_eq!(cluster.leader(), leader, "a short stall is tolerated");
 
@@ -684,19 +698,19 @@ fn leader_transfers_leadership_after_write_stalls_for_election_timeout() {
     let new_leader = cluster.leader();
     assert_ne!(new_leader, leader);
     let count_copies =
-        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == data("slow")).count();
+        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == payload("slow")).count();
     assert_eq!(count_copies(&cluster.applied[&new_leader]), 1);
 }
 
 #[test]
-fn proposal_forwarded_by_successor_during_transfer_is_applied_once() {
+fn proposal_from_leadership_transfer_target_is_applied_once() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
     let successor = *cluster.members.keys().find(|id| **id != leader).expect("a follower exists");
 
     cluster.feed(leader, RaftInput::TransferLeader(successor));
-    let entries = vec![Entry { data: data("sent"), ..Entry::default() }];
+    let entries = vec![Entry { data: payload("sent"), ..Entry::default() }];
     let kind = MessageKind::Prop;
     let proposal = Message { kind, from: successor, to: leader, entries, ..Message::default() };
     cluster.feed(leader, RaftInput::Peer(proposal));
@@ -704,7 +718,7 @@ fn proposal_forwarded_by_successor_during_transfer_is_applied_once() {
 
     assert_eq!(cluster.leader(), successor);
     let count_copies =
-        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == data("sent")).count();
+        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == payload("sent")).count();
     assert!(
         cluster.applied.values().all(|entries| count_copies(entries) == 1),
         "applied once everywhere"
@@ -796,7 +810,7 @@ fn forwarded_proposals_are_queued_until_new_leader_is_known() {
     assert_eq!(member.status().leader, None);
 
     let make_proposal = |from, text| {
-        let entries = vec![Entry { data: data(text), ..Entry::default() }];
+        let entries = vec![Entry { data: payload(text), ..Entry::default() }];
         let kind = MessageKind::Prop;
         RaftInput::Peer(Message { kind, from, to: LOCAL_ID, entries, ..Message::default() })
     };
@@ -811,7 +825,10 @@ fn forwarded_proposals_are_queued_until_new_leader_is_known() {
         .filter(|message| message.kind == MessageKind::Prop)
         .flat_map(|message| message.entries.into_iter().map(move |entry| (message.to, entry.data)))
         .collect();
-    assert_eq!(forwarded_proposals, [(MemberId(3), data("early")), (MemberId(3), data("late"))]);
+    assert_eq!(
+        forwarded_proposals,
+        [(MemberId(3), payload("early")), (MemberId(3), payload("late"))]
+    );
 }
 
 /// Retrying is safe: the proposals were never sent, so no other member can append them.
@@ -819,7 +836,7 @@ fn forwarded_proposals_are_queued_until_new_leader_is_known() {
 fn unsent_proposals_are_retried_until_timeout() {
     let mut member = new_member(3, |_| {});
     member.feed(heartbeat(MemberId(2), Term(5)));
-    member.feed(RaftInput::Propose { id: 1, data: data("first") });
+    member.feed(RaftInput::Propose { id: 1, data: payload("first") });
     let take_proposals = |member: &mut RaftNode| {
         let messages = take_sent_messages(member).into_iter();
         messages.filter(|message| message.kind == MessageKind::Prop).collect::<Vec<Message>>()
@@ -873,7 +890,7 @@ fn cluster_replicates_serves_reads_and_sends_snapshot_to_lagging_member() {
     cluster.offline_members.push(offline_follower);
     for id in 0..300 {
         let proposer = if id % 2 == 0 { leader } else { follower };
-        cluster.feed(proposer, RaftInput::Propose { id, data: data(&format!("p{id}")) });
+        cluster.feed(proposer, RaftInput::Propose { id, data: payload(&format!("p{id}")) });
     }
     cluster.run_ticks(5);
     cluster.feed(follower, RaftInput::ReadIndex(1));
@@ -923,7 +940,7 @@ fn committed_entry_survives_leader_failover() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
-    cluster.feed(leader, RaftInput::Propose { id: 1, data: data("kept") });
+    cluster.feed(leader, RaftInput::Propose { id: 1, data: payload("kept") });
     cluster.run_ticks(2);
 
     cluster.offline_members.push(leader);

@@ -6,8 +6,8 @@
 //! raft-rs 0.7.0 differs from etcd and from Mainstay in these rules:
 //! - **An acknowledgment of an already matched index** does not end probing. In etcd and in
 //!   Mainstay it does (`heartbeat_resp_recovers_from_probing`).
-//! - **A full window** grows by one message per heartbeat response. Mainstay sends one append per
-//!   response, which is empty if the window is full, as etcd has done since 3.6.
+//! - **When the in-flight limit is reached,** each heartbeat response allows one more message.
+//!   Mainstay sends an append without entries instead, as etcd has done since 3.6.
 //! - **The commit index** is also sent in responses and votes, and receivers use it. etcd's
 //!   messages do not carry it, so the conversion leaves it out.
 //! - **Snapshots** are read from storage immediately, and a follower has caught up when it
@@ -15,7 +15,8 @@
 //!   is enough to acknowledge any index from which the leader's log can continue.
 //! - **Reads before the first commit of a term** are dropped. Mainstay queues them until that
 //!   commit.
-//! - **Read rounds** are identified by the context of the first read. Mainstay numbers them.
+//! - **Heartbeats that confirm reads** carry the context of a read. In Mainstay they carry a
+//!   sequence number.
 //! - **`ForgetLeader`** and the messages to local storage do not exist.
 //! - **Configuration changes** encode learners differently and cannot update a node.
 //! - **Malformed messages** may cause a panic. Mainstay returns an error.

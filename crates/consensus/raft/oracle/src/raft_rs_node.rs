@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use mainstay_raft::{ConfState, Config, Entry, Message, ReadState, Role, Snapshot};
+use mainstay_raft::{ConfState, Entry, Message, RaftConfig, ReadState, Role, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 use raft::eraftpb::{self, HardState};
 use raft::storage::GetEntriesContext;
@@ -17,13 +17,13 @@ use crate::{
 
 /// The contents of the simulated disk.
 #[derive(Clone, Default)]
-struct DiskImage {
+struct DiskContents {
     hard_state: HardState,
     snapshot: Snapshot,
     entries: Vec<eraftpb::Entry>,
 }
 
-impl DiskImage {
+impl DiskContents {
     fn write(&mut self, write: &PendingWrite) {
         if let Some(snapshot) = &write.snapshot {
             self.snapshot = snapshot.clone();
@@ -61,7 +61,7 @@ struct PendingWrite {
 #[derive(Default)]
 struct StorageState {
     /// Everything that has been written, whether or not it is durable.
-    image: DiskImage,
+    contents: DiskContents,
     /// The current state of the state machine.
     applied_snapshot: Snapshot,
 }
@@ -79,8 +79,8 @@ impl RaftRsStorage {
 impl Storage for RaftRsStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let storage = self.lock();
-        let conf_state = conf_to_raft_rs(&storage.image.snapshot.conf_state);
-        Ok(RaftState { hard_state: storage.image.hard_state.clone(), conf_state })
+        let conf_state = conf_to_raft_rs(&storage.contents.snapshot.conf_state);
+        Ok(RaftState { hard_state: storage.contents.hard_state.clone(), conf_state })
     }
 
     fn entries(
@@ -91,11 +91,11 @@ impl Storage for RaftRsStorage {
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
         let storage = self.lock();
-        if low <= storage.image.snapshot.index.0 {
+        if low <= storage.contents.snapshot.index.0 {
             return Err(StorageError::Compacted.into());
         }
         let mut entries: Vec<_> = storage
-            .image
+            .contents
             .entries
             .iter()
             .filter(|entry| entry.index >= low && entry.index < high)
@@ -107,18 +107,18 @@ impl Storage for RaftRsStorage {
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         let storage = self.lock();
-        if index < storage.image.snapshot.index.0 {
+        if index < storage.contents.snapshot.index.0 {
             return Err(StorageError::Compacted.into());
         }
-        storage.image.term(index).ok_or(StorageError::Unavailable.into())
+        storage.contents.term(index).ok_or(StorageError::Unavailable.into())
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.lock().image.snapshot.index.0 + 1)
+        Ok(self.lock().contents.snapshot.index.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.lock().image.last_index())
+        Ok(self.lock().contents.last_index())
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<eraftpb::Snapshot> {
@@ -142,9 +142,9 @@ pub struct RaftRsProcessedEntries {
 pub struct RaftRsNode {
     /// The raft-rs state machine under test.
     pub raw_node: RawNode<RaftRsStorage>,
-    config: Config,
+    config: RaftConfig,
     storage: RaftRsStorage,
-    durable_image: DiskImage,
+    durable_contents: DiskContents,
     pending_writes: VecDeque<PendingWrite>,
     /// Applied entries since the last snapshot.
     pub applied: Vec<Entry>,
@@ -159,7 +159,7 @@ pub struct RaftRsNode {
 }
 
 fn start_raw_node(
-    config: &Config,
+    config: &RaftConfig,
     storage: RaftRsStorage,
     applied_index: Index,
 ) -> RawNode<RaftRsStorage> {
@@ -180,20 +180,20 @@ fn start_raw_node(
 
 impl RaftRsNode {
     /// Creates a node that starts from `snapshot`, with settings equivalent to `config`.
-    pub fn new(config: Config, snapshot: Snapshot) -> RaftRsNode {
+    pub fn new(config: RaftConfig, snapshot: Snapshot) -> RaftRsNode {
         let hard_state =
             HardState { term: snapshot.term.0, commit: snapshot.index.0, ..Default::default() };
-        let durable_image =
-            DiskImage { hard_state, snapshot: snapshot.clone(), entries: Vec::new() };
+        let durable_contents =
+            DiskContents { hard_state, snapshot: snapshot.clone(), entries: Vec::new() };
         let state =
-            StorageState { image: durable_image.clone(), applied_snapshot: snapshot.clone() };
+            StorageState { contents: durable_contents.clone(), applied_snapshot: snapshot.clone() };
         let storage = RaftRsStorage(Arc::new(Mutex::new(state)));
 
         RaftRsNode {
             raw_node: start_raw_node(&config, storage.clone(), snapshot.index),
             config,
             storage,
-            durable_image,
+            durable_contents,
             pending_writes: VecDeque::new(),
             applied: Vec::new(),
             applied_index: snapshot.index,
@@ -206,13 +206,15 @@ impl RaftRsNode {
     /// Restarts the node from its disk. Only the first `surviving_writes` pending writes are kept.
     pub fn crash(&mut self, surviving_writes: usize) {
         for write in self.pending_writes.drain(..).take(surviving_writes) {
-            self.durable_image.write(&write);
+            self.durable_contents.write(&write);
         }
 
         self.incarnation += 1;
-        let snapshot = self.durable_image.snapshot.clone();
-        *self.storage.lock() =
-            StorageState { image: self.durable_image.clone(), applied_snapshot: snapshot.clone() };
+        let snapshot = self.durable_contents.snapshot.clone();
+        *self.storage.lock() = StorageState {
+            contents: self.durable_contents.clone(),
+            applied_snapshot: snapshot.clone(),
+        };
         self.raw_node = start_raw_node(&self.config, self.storage.clone(), snapshot.index);
 
         self.applied.clear();
@@ -222,7 +224,8 @@ impl RaftRsNode {
 
     /// Overrides the durable commit index, because Mainstay stores it later than raft-rs does.
     pub fn set_durable_commit(&mut self, commit: Index) {
-        self.durable_image.hard_state.commit = commit.max(self.durable_image.snapshot.index).0;
+        self.durable_contents.hard_state.commit =
+            commit.max(self.durable_contents.snapshot.index).0;
     }
 
     /// Processes a message from a peer. Errors are expected in randomized runs and are ignored.
@@ -313,7 +316,7 @@ impl RaftRsNode {
         output.appended = write.entries.iter().map(entry_from_raft_rs).collect();
         {
             let mut storage = self.storage.lock();
-            storage.image.write(&write);
+            storage.contents.write(&write);
             if let Some(snapshot) = &write.snapshot {
                 storage.applied_snapshot = snapshot.clone();
             }
@@ -359,7 +362,7 @@ impl RaftRsNode {
     /// Makes the oldest pending write durable. Returns `false` if there is none.
     pub fn persist_next_write(&mut self, network: &mut Vec<Message>) -> bool {
         let Some(mut write) = self.pending_writes.pop_front() else { return false };
-        self.durable_image.write(&write);
+        self.durable_contents.write(&write);
         network.append(&mut write.after_persist);
         self.raw_node.on_persist_ready(write.ready_number);
         self.report_applied();
@@ -371,14 +374,14 @@ impl RaftRsNode {
     pub fn compact(&mut self) {
         let mut storage = self.storage.lock();
         let snapshot = storage.applied_snapshot.clone();
-        if !self.pending_writes.is_empty() || snapshot.index <= storage.image.snapshot.index {
+        if !self.pending_writes.is_empty() || snapshot.index <= storage.contents.snapshot.index {
             return;
         }
 
-        for image in [&mut storage.image, &mut self.durable_image] {
-            image.entries.retain(|entry| entry.index > snapshot.index.0);
-            image.snapshot = snapshot.clone();
-            image.hard_state.commit = image.hard_state.commit.max(snapshot.index.0);
+        for contents in [&mut storage.contents, &mut self.durable_contents] {
+            contents.entries.retain(|entry| entry.index > snapshot.index.0);
+            contents.snapshot = snapshot.clone();
+            contents.hard_state.commit = contents.hard_state.commit.max(snapshot.index.0);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cluster::{Disk, Node};
-use mainstay_raft::{ConfState, Config, Entry, HardState, Message, ReadState, Role, Snapshot};
+use mainstay_raft::{ConfState, Entry, HardState, Message, RaftConfig, ReadState, Role, Snapshot};
 use mainstay_raft_oracle::RaftRsNode;
 use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
@@ -178,8 +178,8 @@ struct SafetyChecker {
     /// For each pending read, the highest applied index when it was requested.
     pending_reads: BTreeMap<ReadId, Index>,
     served_reads: usize,
-    /// Number of terms led by Mainstay nodes and by raft-rs nodes, in that order.
-    terms_led: [usize; 2],
+    terms_led_by_mainstay: usize,
+    terms_led_by_raft_rs: usize,
 }
 
 impl SafetyChecker {
@@ -209,8 +209,10 @@ impl SafetyChecker {
         }
 
         if !self.leaders.contains_key(&summary.term) {
-            let is_raft_rs = matches!(node, MixedNode::RaftRs(_));
-            self.terms_led[usize::from(is_raft_rs)] += 1;
+            match node {
+                MixedNode::Mainstay(_) => self.terms_led_by_mainstay += 1,
+                MixedNode::RaftRs(_) => self.terms_led_by_raft_rs += 1,
+            }
             for (index, (term, _)) in &self.applied {
                 let local_term = node.entry_term(*index);
                 let is_compacted = local_term.is_none() && *index < summary.last;
@@ -228,8 +230,12 @@ impl SafetyChecker {
     fn check_reads(&mut self, member: MemberId, incarnation: u32, reads: &[ReadState]) {
         for read in reads {
             let read_id = ReadId { member, incarnation, ctx: read.ctx };
-            let Some(min_index) = self.pending_reads.remove(&read_id) else { continue };
-            assert!(read.index >= min_index, "a read at {} misses {min_index}", read.index);
+            let Some(min_read_index) = self.pending_reads.remove(&read_id) else { continue };
+            assert!(
+                read.index >= min_read_index,
+                "a read at {} misses {min_read_index}",
+                read.index
+            );
             self.served_reads += 1;
         }
     }
@@ -249,8 +255,8 @@ struct Simulation {
     step_count: u64,
 }
 
-fn random_config(id: u64, seed: u64, rng: &mut SplitMix64) -> Config {
-    let mut config = Config::new(MemberId(id));
+fn random_config(id: u64, seed: u64, rng: &mut SplitMix64) -> RaftConfig {
+    let mut config = RaftConfig::new(MemberId(id));
     config.seed = seed.wrapping_mul(31).wrapping_add(id);
     config.election_tick = 6;
     config.max_inflight_messages = 1 + rng.index(4);
@@ -276,7 +282,7 @@ impl Simulation {
             let mut config = random_config(id, seed, &mut rng);
             config.pre_vote = pre_vote;
             config.check_quorum = check_quorum;
-            config.count_reading_voter = !seed.is_multiple_of(5);
+            config.count_reader_in_quorum = !seed.is_multiple_of(5);
             config.retry_elections_early = seed.is_multiple_of(3);
 
             let node = if raft_rs_mask >> (id - 1) & 1 == 0 {
@@ -321,10 +327,10 @@ impl Simulation {
             }
             850..930 => self.node(id).propose(Bytes::from(format!("p{step_count}"))),
             930..960 => {
-                let min_index = self.checker.highest_applied_index();
+                let min_read_index = self.checker.highest_applied_index();
                 let incarnation = self.node(id).incarnation();
                 let read_id = ReadId { member: id, incarnation, ctx: step_count };
-                self.checker.pending_reads.insert(read_id, min_index);
+                self.checker.pending_reads.insert(read_id, min_read_index);
                 self.node(id).read_index(step_count);
             }
             960..966 => {
@@ -395,9 +401,9 @@ impl Simulation {
     fn run_until_recovered(&mut self) {
         self.partition_mask = 0;
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
-        for round in 0..600 {
+        for iteration in 0..600 {
             for &id in &ids {
-                if round % 4 == 0 {
+                if iteration % 4 == 0 {
                     self.node(id).tick();
                 }
                 self.process_output(id);
@@ -409,7 +415,7 @@ impl Simulation {
             for message in std::mem::take(&mut self.network) {
                 self.deliver_message(message, true);
             }
-            if round > 100 && self.has_converged() {
+            if iteration > 100 && self.has_converged() {
                 return;
             }
         }
@@ -433,10 +439,11 @@ impl Simulation {
 
 /// Runs one simulation per seed. The environment variable `ORACLE_TIMES` multiplies the seed count.
 fn run_seeds(seeds: std::ops::Range<u64>, node_count: u64, steps: usize) {
-    let multiplier = std::env::var("ORACLE_TIMES").ok().and_then(|value| value.parse().ok());
-    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * multiplier.unwrap_or(1);
+    let seed_multiplier = std::env::var("ORACLE_TIMES").ok().and_then(|value| value.parse().ok());
+    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * seed_multiplier.unwrap_or(1);
 
-    let mut terms_led = [0, 0];
+    let mut terms_led_by_mainstay = 0;
+    let mut terms_led_by_raft_rs = 0;
     let mut applied_entries = 0;
     let mut served_reads = 0;
     for seed in seeds {
@@ -449,23 +456,23 @@ fn run_seeds(seeds: std::ops::Range<u64>, node_count: u64, steps: usize) {
             simulation.checker
         });
         let checker = result.unwrap_or_else(|panic_payload| {
-            eprintln!("failed with seed {seed} of {node_count} cores, {steps} steps");
+            eprintln!("failed with seed {seed} of {node_count} nodes, {steps} steps");
             std::panic::resume_unwind(panic_payload)
         });
 
-        terms_led[0] += checker.terms_led[0];
-        terms_led[1] += checker.terms_led[1];
+        terms_led_by_mainstay += checker.terms_led_by_mainstay;
+        terms_led_by_raft_rs += checker.terms_led_by_raft_rs;
         applied_entries += checker.applied.len();
         served_reads += checker.served_reads;
     }
 
     println!(
-        "terms led by ours and theirs: {terms_led:?}; \
+        "Mainstay led {terms_led_by_mainstay} terms and raft-rs {terms_led_by_raft_rs}; \
          {applied_entries} entries, {served_reads} reads"
     );
     assert!(
-        terms_led.iter().all(|terms| *terms > 50),
-        "both implementations must win elections: {terms_led:?}"
+        terms_led_by_mainstay > 50 && terms_led_by_raft_rs > 50,
+        "both implementations must win elections"
     );
     assert!(applied_entries > 1000 && served_reads > 100, "the runs made too little progress");
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cluster::{Disk, Node};
 use mainstay_raft::{
-    ConfState, Config, HardState, Message, MessageKind, NodeStatus, Role, Snapshot,
+    ConfState, HardState, Message, MessageKind, RaftConfig, RaftNodeStatus, Role, Snapshot,
 };
 use mainstay_raft_oracle::RaftRsNode;
 use mainstay_types::SplitMix64;
@@ -39,7 +39,7 @@ struct ShadowedNode {
     raft_rs: RaftRsNode,
 }
 
-fn is_compared(message: &Message) -> bool {
+fn is_comparable_message(message: &Message) -> bool {
     matches!(
         message.kind,
         MessageKind::Vote
@@ -53,7 +53,7 @@ fn is_compared(message: &Message) -> bool {
 }
 
 fn comparable_messages(mut messages: Vec<Message>) -> Vec<Message> {
-    messages.retain(is_compared);
+    messages.retain(is_comparable_message);
     messages.sort_by_key(|message| (message.kind.number(), message.to, message.index));
     messages
 }
@@ -61,7 +61,7 @@ fn comparable_messages(mut messages: Vec<Message>) -> Vec<Message> {
 impl ShadowedNode {
     /// Lets both nodes finish all pending work and asserts that they agree. Returns the messages
     /// that the Mainstay node sent.
-    fn settle_and_compare(&mut self) -> Vec<Message> {
+    fn run_until_idle_and_compare(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
         let mut shadow_messages = Vec::new();
 
@@ -94,9 +94,9 @@ impl ShadowedNode {
     }
 
     fn mainstay_state(&self, messages: Vec<Message>) -> ComparedState {
-        let NodeStatus { term, vote, role, leader, commit, last, first, .. } =
+        let RaftNodeStatus { term, vote, role, leader, commit, last, first, .. } =
             self.mainstay.raft.status();
-        let base_index = Index(first.0 - 1);
+        let compacted_index = Index(first.0 - 1);
         let index_and_term =
             |index: u64| Some((Index(index), self.mainstay.raft.entry_term(Index(index))?));
         let matched_indexes = match role {
@@ -113,7 +113,7 @@ impl ShadowedNode {
             role,
             leader: leader.unwrap_or(MemberId::NONE),
             commit,
-            log: (base_index.0..=last.0).filter_map(index_and_term).collect(),
+            log: (compacted_index.0..=last.0).filter_map(index_and_term).collect(),
             matched: matched_indexes,
             messages,
         }
@@ -125,7 +125,7 @@ impl ShadowedNode {
         messages: Vec<Message>,
     ) -> ComparedState {
         let raft = &self.raft_rs.raw_node.raft;
-        let base_index = mainstay_state.log.first().map_or(0, |(index, _)| index.0);
+        let compacted_index = mainstay_state.log.first().map_or(0, |(index, _)| index.0);
         let index_and_term = |index| Some((Index(index), self.raft_rs.entry_term(Index(index))?));
         let matched_indexes = match self.raft_rs.role() {
             Role::Leader => {
@@ -146,7 +146,9 @@ impl ShadowedNode {
             role: self.raft_rs.role(),
             leader: MemberId(raft.leader_id),
             commit: self.raft_rs.commit_index(),
-            log: (base_index..=self.raft_rs.last_index().0).filter_map(index_and_term).collect(),
+            log: (compacted_index..=self.raft_rs.last_index().0)
+                .filter_map(index_and_term)
+                .collect(),
             matched: matched_indexes,
             messages,
         }
@@ -176,10 +178,10 @@ impl Simulation {
         let use_small_messages = rng.index(2) != 0;
 
         let nodes = (1..=node_count).map(|id| {
-            let mut config = Config::new(MemberId(id));
+            let mut config = RaftConfig::new(MemberId(id));
             config.seed = seed.wrapping_mul(31).wrapping_add(id);
             config.election_tick = 6;
-            // Small enough that an append may end before the leader's own first entry.
+            // With a limit of 20 bytes, an append may contain only entries of earlier terms.
             config.max_size_per_message = if use_small_messages { 20 } else { 1 << 20 };
             config.pre_vote = pre_vote;
             config.check_quorum = check_quorum;
@@ -190,7 +192,7 @@ impl Simulation {
                 mainstay: Node::new(config.clone(), disk),
                 raft_rs: RaftRsNode::new(config, snapshot.clone()),
             };
-            assert!(node.settle_and_compare().is_empty());
+            assert!(node.run_until_idle_and_compare().is_empty());
             (MemberId(id), node)
         });
 
@@ -206,7 +208,7 @@ impl Simulation {
     fn apply_input(&mut self, id: MemberId, input: impl FnOnce(&mut Node, &mut RaftRsNode)) {
         let node = self.nodes.get_mut(&id).expect("the node exists");
         input(&mut node.mainstay, &mut node.raft_rs);
-        let messages = node.settle_and_compare();
+        let messages = node.run_until_idle_and_compare();
         self.network.extend(messages);
     }
 
@@ -289,8 +291,8 @@ impl Simulation {
 
 /// Runs one simulation per seed. The environment variable `ORACLE_TIMES` multiplies the seed count.
 fn run_seeds(seeds: std::ops::Range<u64>, node_count: u64, steps: usize) {
-    let multiplier = std::env::var("ORACLE_TIMES").ok().and_then(|value| value.parse().ok());
-    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * multiplier.unwrap_or(1);
+    let seed_multiplier = std::env::var("ORACLE_TIMES").ok().and_then(|value| value.parse().ok());
+    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * seed_multiplier.unwrap_or(1);
 
     let mut applied_entries = 0;
     for seed in seeds {
@@ -304,7 +306,7 @@ fn run_seeds(seeds: std::ops::Range<u64>, node_count: u64, steps: usize) {
         match result {
             Ok(max_applied_index) => applied_entries += max_applied_index.unwrap_or(0),
             Err(panic_payload) => {
-                eprintln!("failed with seed {seed} of {node_count} cores, {steps} steps");
+                eprintln!("failed with seed {seed} of {node_count} nodes, {steps} steps");
                 std::panic::resume_unwind(panic_payload);
             }
         }

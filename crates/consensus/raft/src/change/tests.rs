@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::ConfChangeTransition;
 
-fn empty_window() -> Inflights {
+fn empty_inflights() -> Inflights {
     Inflights::new(1, u64::MAX)
 }
 
@@ -15,10 +15,10 @@ fn member_ids(ids: &[u64]) -> Vec<MemberId> {
 
 fn three_voter_tracker() -> ProgressTracker {
     let state = ConfState { voters: member_ids(&[1, 2, 3]), ..ConfState::default() };
-    ProgressTracker::restore(empty_window(), &state, Index(1)).unwrap()
+    ProgressTracker::restore(empty_inflights(), &state, Index(1)).unwrap()
 }
 
-fn any_change() -> impl Strategy<Value = ConfChangeV2> {
+fn any_conf_change() -> impl Strategy<Value = ConfChangeV2> {
     let kind = prop_oneof![
         Just(ConfChangeKind::AddNode),
         Just(ConfChangeKind::RemoveNode),
@@ -45,7 +45,7 @@ fn learner_flags(tracker: &ProgressTracker) -> Vec<(MemberId, bool)> {
 proptest! {
     #[test]
     fn reachable_configurations_round_trip_through_conf_state(
-        changes in prop::collection::vec(any_change(), 1..12),
+        changes in prop::collection::vec(any_conf_change(), 1..12),
     ) {
         let mut tracker = three_voter_tracker();
         for change in changes {
@@ -54,14 +54,14 @@ proptest! {
             }
             let state = tracker.conf.conf_state();
             let restored_tracker =
-                ProgressTracker::restore(empty_window(), &state, Index(9)).unwrap();
+                ProgressTracker::restore(empty_inflights(), &state, Index(9)).unwrap();
             prop_assert_eq!(&restored_tracker.conf, &tracker.conf);
             prop_assert_eq!(learner_flags(&restored_tracker), learner_flags(&tracker));
         }
     }
 
     #[test]
-    fn simple_conf_change_alters_at_most_one_voter(change in any_change()) {
+    fn simple_conf_change_alters_at_most_one_voter(change in any_conf_change()) {
         let tracker = three_voter_tracker();
         if let Ok(new_tracker) = tracker.with_change(&change, Index(9))
             && !new_tracker.conf.is_joint()
@@ -73,9 +73,9 @@ proptest! {
 }
 
 #[test]
-fn restore_rejects_inconsistent_conf_state() {
+fn progress_tracker_rejects_inconsistent_conf_state() {
     let is_rejected =
-        |state: ConfState| ProgressTracker::restore(empty_window(), &state, Index(1)).is_err();
+        |state: ConfState| ProgressTracker::restore(empty_inflights(), &state, Index(1)).is_err();
     let voters = member_ids(&[1, 2]);
 
     assert!(is_rejected(ConfState {
@@ -101,7 +101,7 @@ fn restore_rejects_inconsistent_conf_state() {
 #[test]
 fn conf_change_cannot_remove_last_voter() {
     let state = ConfState { voters: member_ids(&[1]), ..ConfState::default() };
-    let tracker = ProgressTracker::restore(empty_window(), &state, Index(1)).unwrap();
+    let tracker = ProgressTracker::restore(empty_inflights(), &state, Index(1)).unwrap();
     let changes = vec![ConfChangeSingle { kind: ConfChangeKind::RemoveNode, node: MemberId(1) }];
     let removal = ConfChangeV2 { changes, ..ConfChangeV2::default() };
 
@@ -141,7 +141,7 @@ fn parse_change(step: &str) -> ConfChangeV2 {
 /// change was rejected, `!` is appended.
 fn apply_changes_and_format(initial_voters: &[u64], steps: &str) -> String {
     let state = ConfState { voters: member_ids(initial_voters), ..ConfState::default() };
-    let mut tracker = ProgressTracker::restore(empty_window(), &state, Index(1)).unwrap();
+    let mut tracker = ProgressTracker::restore(empty_inflights(), &state, Index(1)).unwrap();
 
     let mut rejection_suffix = "";
     for step in steps.split(',').map(str::trim) {

@@ -23,7 +23,7 @@ fn empty_conf_change_v2_leaves_joint_configuration() {
     assert!(change.leaves_joint());
     assert!(change.encode().is_empty());
 
-    // etcd 3.5 writes the transition although it is 0.
+    // etcd 3.5 encodes the `transition` field even if it has the default value of 0.
     assert!(ConfChangeV2::decode(&Bytes::from_static(&[0x08, 0])).unwrap().leaves_joint());
 }
 

@@ -22,7 +22,7 @@ proptest! {
     }
 
     #[test]
-    fn majority_vote_is_pending_only_while_missing_votes_can_change_result(
+    fn election_is_pending_only_while_missing_votes_can_change_result(
         votes in prop::collection::vec(0u8..3, 1..9),
     ) {
         const VOTE_REJECTED: u8 = 0;

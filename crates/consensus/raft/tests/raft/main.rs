@@ -4,6 +4,6 @@
 mod cluster;
 mod malformed_messages;
 mod paper;
-mod random;
+mod random_faults;
 mod scripts;
 mod slow_disks;

@@ -9,16 +9,16 @@ use mainstay_testing::gate_or_soak;
 use mainstay_types::{Index, MemberId, Term};
 use proptest::prelude::*;
 
-fn any_number() -> impl Strategy<Value = u64> {
+fn any_term_or_index() -> impl Strategy<Value = u64> {
     prop_oneof![12 => 0u64..8, 1 => Just(u64::MAX), 1 => Just(u64::MAX / 2), 1 => any::<u64>()]
 }
 
-fn any_member() -> impl Strategy<Value = MemberId> {
+fn any_member_id() -> impl Strategy<Value = MemberId> {
     (0u64..6).prop_map(MemberId)
 }
 
-fn any_members() -> impl Strategy<Value = Vec<MemberId>> {
-    prop::collection::vec(any_member(), 0..4)
+fn any_member_ids() -> impl Strategy<Value = Vec<MemberId>> {
+    prop::collection::vec(any_member_id(), 0..4)
 }
 
 fn any_entry() -> impl Strategy<Value = Entry> {
@@ -28,40 +28,38 @@ fn any_entry() -> impl Strategy<Value = Entry> {
         Just(EntryKind::ConfChangeV2)
     ];
     let data = prop::collection::vec(any::<u8>(), 0..10);
-    (any_number(), any_number(), kind, data).prop_map(|(term, index, kind, data)| Entry {
-        term: Term(term),
-        index: Index(index),
-        kind,
-        data: Bytes::from(data),
+    (any_term_or_index(), any_term_or_index(), kind, data).prop_map(|(term, index, kind, data)| {
+        Entry { term: Term(term), index: Index(index), kind, data: Bytes::from(data) }
     })
 }
 
 fn any_conf_state() -> impl Strategy<Value = ConfState> {
-    (any_members(), any_members(), any_members(), any_members(), any::<bool>()).prop_map(
-        |(voters, learners, voters_outgoing, learners_next, auto_leave)| ConfState {
+    (any_member_ids(), any_member_ids(), any_member_ids(), any_member_ids(), any::<bool>())
+        .prop_map(|(voters, learners, voters_outgoing, learners_next, auto_leave)| ConfState {
             voters,
             learners,
             voters_outgoing,
             learners_next,
             auto_leave,
-        },
-    )
+        })
 }
 
 fn any_snapshot() -> impl Strategy<Value = Snapshot> {
-    (any_number(), any_number(), any_conf_state()).prop_map(|(index, term, conf_state)| Snapshot {
-        data: Bytes::new(),
-        index: Index(index),
-        term: Term(term),
-        conf_state,
-    })
+    (any_term_or_index(), any_term_or_index(), any_conf_state()).prop_map(
+        |(index, term, conf_state)| Snapshot {
+            data: Bytes::new(),
+            index: Index(index),
+            term: Term(term),
+            conf_state,
+        },
+    )
 }
 
 prop_compose! {
     fn any_message()(
         kind in 0usize..24,
-        from in any_member(),
-        numbers in (any_number(), any_number(), any_number(), any_number(), any_number()),
+        from in any_member_id(),
+        numbers in (any_term_or_index(), any_term_or_index(), any_term_or_index(), any_term_or_index(), any_term_or_index()),
         // Half of the appends have consecutive entries.
         (is_consecutive, entries) in (any::<bool>(), prop::collection::vec(any_entry(), 0..4)),
         snapshot in prop::option::of(any_snapshot()),
@@ -112,8 +110,11 @@ proptest! {
             ..ConfState::default()
         };
         let config = RaftConfig { pre_vote, election_tick: 3, ..RaftConfig::new(MemberId(1)) };
-        let log =
-            InitialRaftLog { snapshot_index: Index(2), snapshot_term: Term(1), ..InitialRaftLog::default() };
+        let log = InitialRaftLog {
+            snapshot_index: Index(2),
+            snapshot_term: Term(1),
+            ..InitialRaftLog::default()
+        };
         let hard_state = HardState { term: Term(1), ..HardState::default() };
         let mut raft = Raft::new(config, hard_state, conf, log).expect("the state is valid");
 

@@ -42,10 +42,16 @@ fn message_from(from: MemberId, kind: MessageKind, term: u64) -> Message {
     Message { kind, from, to: LOCAL_ID, term: Term(term), ..Message::default() }
 }
 
-/// Builds an append from `PEER_2` with one entry for each of `terms`. `prev_id` is the term and
-/// index of the preceding entry.
-fn append_message(term: u64, prev_id: (u64, u64), terms: &[u64], commit: u64) -> Message {
-    let (prev_term, prev_index) = prev_id;
+/// The position of the entry that precedes the entries of an append.
+#[derive(Clone, Copy, Debug)]
+struct PrevEntry {
+    term: u64,
+    index: u64,
+}
+
+/// Builds an append from `PEER_2` with one entry for each of `terms`.
+fn append_message(term: u64, prev_entry: PrevEntry, terms: &[u64], commit: u64) -> Message {
+    let PrevEntry { term: prev_term, index: prev_index } = prev_entry;
     let make_entry = |(offset, term): (usize, &u64)| Entry {
         term: Term(*term),
         index: Index(prev_index + offset as u64 + 1),
@@ -102,7 +108,7 @@ fn requests_with_stale_term_are_ignored() {
         ..message_from(PEER_2, MessageKind::Vote, 2)
     };
     raft.step(vote_request).expect("valid message");
-    raft.step(append_message(2, (2, 2), &[2], 2)).expect("valid message");
+    raft.step(append_message(2, PrevEntry { term: 2, index: 2 }, &[2], 2)).expect("valid message");
 
     assert!(drain_messages(&mut raft).is_empty());
     assert_eq!(raft.status().last, Index(2));
@@ -147,8 +153,8 @@ fn follower_votes_for_one_candidate_per_term() {
     assert!(!step_and_take_response(&mut raft, vote_request(PEER_2)).reject);
 }
 
-/// Figure 2 relies on stable storage. A member that has lost the end of its log neither votes nor
-/// campaigns until it has an entry of a leader that was elected without it.
+/// Raft assumes that storage never loses data. A member that has lost the end of its log neither
+/// votes nor campaigns until it has an entry from a leader that was elected without its vote.
 #[test]
 fn member_with_lost_log_does_not_vote_until_caught_up() {
     let base_config =
@@ -169,10 +175,22 @@ fn member_with_lost_log_does_not_vote_until_caught_up() {
     assert!(step_and_take_response(&mut raft, vote_request(MessageKind::PreVote)).reject);
     assert!(step_and_take_response(&mut raft, vote_request(MessageKind::Vote)).reject);
 
-    // The new leader's entries of old terms do not prove that the log is complete.
-    assert!(!step_and_take_response(&mut raft, append_message(7, (2, 2), &[4, 4], 3)).reject);
+    // Entries of old terms do not prove that the log is complete, even from the new leader.
+    assert!(
+        !step_and_take_response(
+            &mut raft,
+            append_message(7, PrevEntry { term: 2, index: 2 }, &[4, 4], 3)
+        )
+        .reject
+    );
     assert!(raft.has_lost_promises());
-    assert!(!step_and_take_response(&mut raft, append_message(7, (4, 4), &[7], 3)).reject);
+    assert!(
+        !step_and_take_response(
+            &mut raft,
+            append_message(7, PrevEntry { term: 4, index: 4 }, &[7], 3)
+        )
+        .reject
+    );
     assert!(!raft.has_lost_promises());
 
     let later_request = Message {
@@ -228,7 +246,10 @@ fn candidate_steps_down_on_append_from_current_leader() {
     raft.campaign();
     drain_messages(&mut raft);
 
-    let response = step_and_take_response(&mut raft, append_message(2, (1, 1), &[2], 1));
+    let response = step_and_take_response(
+        &mut raft,
+        append_message(2, PrevEntry { term: 1, index: 1 }, &[2], 1),
+    );
     assert_eq!(
         (response.kind, response.index, response.reject),
         (MessageKind::AppResp, Index(2), false)
@@ -253,7 +274,7 @@ fn randomized_election_timeouts_cover_expected_range() {
 
     assert_eq!(sample_timeouts(false), (10..20).collect::<Vec<_>>());
     // A split pre-vote does not waste a term, so the interval is shorter: see
-    // `RaftConfig::draw_election_timeout`.
+    // `RaftConfig::random_election_timeout`.
     assert_eq!(sample_timeouts(true), (11..16).collect::<Vec<_>>());
 }
 
@@ -262,14 +283,15 @@ fn randomized_election_timeouts_cover_expected_range() {
 /// entry in its log with the same index and term, then it refuses the new entries."
 #[test]
 fn follower_rejects_append_without_matching_previous_entry() {
-    for (prev_id, should_accept) in
-        [((0, 0), true), ((1, 1), true), ((2, 2), true), ((1, 2), false), ((2, 3), false)]
+    for (term, index, should_accept) in
+        [(0, 0, true), (1, 1, true), (2, 2, true), (1, 2, false), (2, 3, false)]
     {
+        let prev_entry = PrevEntry { term, index };
         let mut raft = new_follower(2, &[1, 2]);
         assert_eq!(
-            !step_and_take_response(&mut raft, append_message(2, prev_id, &[], 0)).reject,
+            !step_and_take_response(&mut raft, append_message(2, prev_entry, &[], 0)).reject,
             should_accept,
-            "{prev_id:?}"
+            "{prev_entry:?}"
         );
     }
 }
@@ -288,7 +310,10 @@ fn append_truncates_log_only_on_conflict() {
     ];
     for (appended_terms, expected_terms) in cases {
         let mut raft = new_follower(3, &[1, 1, 2, 2, 2]);
-        step_and_take_response(&mut raft, append_message(3, (1, 2), appended_terms, 0));
+        step_and_take_response(
+            &mut raft,
+            append_message(3, PrevEntry { term: 1, index: 2 }, appended_terms, 0),
+        );
 
         let terms: Vec<u64> = (1..=raft.status().last.0)
             .map(|index| raft.entry_term(Index(index)).expect("the entry exists").0)
@@ -302,8 +327,8 @@ fn append_truncates_log_only_on_conflict() {
 #[test]
 fn follower_commit_is_capped_at_last_appended_entry() {
     let mut raft = new_follower(2, &[1, 1, 1]);
-    // Entry 3 may conflict with the leader's: only up to 2 is known to match.
-    step_and_take_response(&mut raft, append_message(2, (1, 1), &[1], 9));
+    // Only entries up to 2 are known to match the leader's log, so entry 3 must not be committed.
+    step_and_take_response(&mut raft, append_message(2, PrevEntry { term: 1, index: 1 }, &[1], 9));
     assert_eq!(raft.commit_index(), Index(2));
 }
 
@@ -391,9 +416,9 @@ fn leader_counts_toward_quorum_only_after_its_write_is_durable() {
     assert_eq!(raft.take_output().committed.len(), 1, "entry 2 is now locally durable");
 }
 
-/// Slow storage (etcd's Raft: asynchronous storage writes). An entry was written, replaced, and
-/// appended again. Only its last write counts: after a crash, the write in between would have
-/// removed the entry.
+/// With asynchronous storage, an entry can be written, replaced, and appended again before any of
+/// these writes completes. The first write must not make the entry count as durable, because a
+/// crash after the second write would lose it.
 #[test]
 fn reappended_entry_is_durable_only_after_its_latest_write() {
     let mut raft = new_follower(1, &[1]);
@@ -404,10 +429,11 @@ fn reappended_entry_is_durable_only_after_its_latest_write() {
         output.write_id
     };
 
-    let first_write = start_write(append_message(2, (1, 1), &[2], 1));
-    let conflicting_append = Message { from: PEER_3, ..append_message(3, (1, 1), &[3], 1) };
+    let first_write = start_write(append_message(2, PrevEntry { term: 1, index: 1 }, &[2], 1));
+    let conflicting_append =
+        Message { from: PEER_3, ..append_message(3, PrevEntry { term: 1, index: 1 }, &[3], 1) };
     let second_write = start_write(conflicting_append);
-    let third_write = start_write(append_message(4, (1, 1), &[2, 4], 3));
+    let third_write = start_write(append_message(4, PrevEntry { term: 1, index: 1 }, &[2, 4], 3));
 
     for write_id in [first_write, second_write] {
         raft.report_persisted(write_id);
@@ -415,7 +441,10 @@ fn reappended_entry_is_durable_only_after_its_latest_write() {
     }
 
     raft.report_persisted(third_write);
-    assert_eq!(raft.take_output().committed, append_message(4, (1, 1), &[2, 4], 3).entries);
+    assert_eq!(
+        raft.take_output().committed,
+        append_message(4, PrevEntry { term: 1, index: 1 }, &[2, 4], 3).entries
+    );
 }
 
 /// Raft paper, 8: a leader "must have the latest information on which entries are committed": it
@@ -454,7 +483,7 @@ fn snapshot_of_log_prefix_retains_later_entries() {
 
 /// Each kind of invalid message yields its error, and the follower keeps working afterwards.
 #[test]
-fn step_rejects_invalid_messages() {
+fn follower_rejects_invalid_raft_messages() {
     let mut raft = new_follower(2, &[1, 2]);
     let local_kinds = MessageKind::ALL.into_iter().filter(|kind| kind.is_local());
     for kind in local_kinds {
@@ -462,13 +491,18 @@ fn step_rejects_invalid_messages() {
     }
 
     let is_malformed = |result| matches!(result, Err(StepError::Malformed(..)));
-    let mut append_with_gap = append_message(2, (2, 2), &[2, 2], 0);
+    let mut append_with_gap = append_message(2, PrevEntry { term: 2, index: 2 }, &[2, 2], 0);
     append_with_gap.entries[1].index = Index(9);
     assert!(is_malformed(raft.step(append_with_gap)));
-    assert!(is_malformed(raft.step(append_message(2, (2, 2), &[2, 1], 0))));
-    assert!(is_malformed(raft.step(append_message(2, (2, 2), &[3], 0))));
+    assert!(is_malformed(raft.step(append_message(
+        2,
+        PrevEntry { term: 2, index: 2 },
+        &[2, 1],
+        0
+    ))));
+    assert!(is_malformed(raft.step(append_message(2, PrevEntry { term: 2, index: 2 }, &[3], 0))));
 
-    let mut out_of_range_append = append_message(2, (2, 2), &[2], 0);
+    let mut out_of_range_append = append_message(2, PrevEntry { term: 2, index: 2 }, &[2], 0);
     out_of_range_append.index = Index(u64::MAX);
     assert!(is_malformed(raft.step(out_of_range_append)));
     assert!(is_malformed(raft.step(message_from(PEER_2, MessageKind::Snap, 2))));
@@ -483,13 +517,17 @@ fn step_rejects_invalid_messages() {
     let non_member_response = message_from(MemberId(9), MessageKind::AppResp, 2);
     assert_eq!(raft.step(non_member_response), Err(StepError::UnknownPeer(MemberId(9))));
 
-    raft.step(append_message(2, (2, 2), &[], 2)).expect("a valid append is still accepted");
+    raft.step(append_message(2, PrevEntry { term: 2, index: 2 }, &[], 2))
+        .expect("a valid append is still accepted");
 }
 
 /// Returns a follower in term 3 that has committed entries of the terms 1, 1, 3, 3 and 3.
 fn follower_with_committed_log(compacted_index: u64) -> Raft {
     let mut raft = new_follower(3, &[]);
-    step_and_take_response(&mut raft, append_message(3, (0, 0), &[1, 1, 3, 3, 3], 5));
+    step_and_take_response(
+        &mut raft,
+        append_message(3, PrevEntry { term: 0, index: 0 }, &[1, 1, 3, 3, 3], 5),
+    );
     raft.report_applied(Index(5));
     raft.compact(Index(compacted_index));
     raft
@@ -520,13 +558,13 @@ const DIVERGED_ERROR: Result<(), StepError> = Err(StepError::Diverged { commit: 
 
 /// Raft paper, 5.4.3: a leader has every committed entry.
 #[test]
-fn follower_detects_leader_without_committed_entry() {
+fn follower_detects_that_leader_lacks_committed_entry() {
     for compacted_index in [0, 5] {
         for message in [
-            append_message(4, (1, 2), &[4], 0),
-            append_message(4, (4, 3), &[], 0),
-            append_message(4, (4, 5), &[4], 0),
-            append_message(4, (2, 9), &[4], 0),
+            append_message(4, PrevEntry { term: 1, index: 2 }, &[4], 0),
+            append_message(4, PrevEntry { term: 4, index: 3 }, &[], 0),
+            append_message(4, PrevEntry { term: 4, index: 5 }, &[4], 0),
+            append_message(4, PrevEntry { term: 2, index: 9 }, &[4], 0),
             snapshot_message(4, 4, 4),
             snapshot_message(4, 2, 9),
             heartbeat_with_term_start(4, 3),
@@ -543,23 +581,23 @@ fn follower_detects_leader_without_committed_entry() {
 
 #[test]
 fn follower_detects_different_entry_with_same_index_and_term() {
-    let mut message = append_message(3, (1, 2), &[3, 3], 0);
+    let mut message = append_message(3, PrevEntry { term: 1, index: 2 }, &[3, 3], 0);
     message.entries[1].data = Bytes::from_static(b"from a second leader of term 3");
     assert_eq!(follower_with_committed_log(0).step(message), DIVERGED_ERROR);
 }
 
 #[test]
-fn delayed_messages_are_not_reported_as_divergence() {
+fn delayed_raft_messages_are_not_mistaken_for_log_divergence() {
     for compacted_index in [0, 5] {
         let mut raft = follower_with_committed_log(compacted_index);
         for message in [
-            append_message(2, (1, 2), &[2, 2], 0),
-            append_message(3, (0, 0), &[1, 1, 3], 0),
+            append_message(2, PrevEntry { term: 1, index: 2 }, &[2, 2], 0),
+            append_message(3, PrevEntry { term: 0, index: 0 }, &[1, 1, 3], 0),
             heartbeat_with_term_start(3, 3),
             snapshot_message(3, 1, 2),
             message_from(PEER_2, MessageKind::Heartbeat, 4),
             heartbeat_with_term_start(4, 6),
-            append_message(4, (3, 4), &[3, 4], 0),
+            append_message(4, PrevEntry { term: 3, index: 4 }, &[3, 4], 0),
         ] {
             assert_eq!(raft.step(message.clone()), Ok(()), "{message:?}");
         }
@@ -581,7 +619,7 @@ fn follower_drops_read_index_from_diverged_leader() {
 }
 
 #[test]
-fn leader_excludes_follower_that_committed_beyond_its_log() {
+fn leader_ignores_follower_that_acknowledges_nonexistent_entry() {
     let mut raft = new_follower(2, &[1, 2]);
     win_election(&mut raft);
     drain_messages(&mut raft);
@@ -632,9 +670,10 @@ fn bootstrapped_member_campaigns_only_after_applying_initial_conf_change() {
     assert_eq!((raft.role(), raft.status().term), (Role::Leader, Term(2)));
 }
 
-/// Raft paper, 5.6: an election must finish within its timeout, which a slow disk would prevent.
+/// Raft paper, 5.6: an election must finish within its timeout. A slow disk would prevent that, so
+/// the timer is paused while the vote is being persisted, even if pre-vote is disabled.
 #[test]
-fn candidate_without_pre_vote_pauses_election_timer_during_vote_sync() {
+fn candidate_pauses_election_timer_while_persisting_its_vote() {
     let config =
         RaftConfig { pre_vote: false, retry_elections_early: true, ..RaftConfig::new(LOCAL_ID) };
     let mut raft = new_follower_with_config(config, 1, &[1]);

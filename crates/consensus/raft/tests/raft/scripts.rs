@@ -92,14 +92,14 @@ fn describe_first_difference(expected: &str, actual: &str) -> String {
         .count();
     let differing_line = |text: &str| text.lines().nth(common_lines).unwrap_or("(end)").to_owned();
     format!(
-        "line {}: wrote {:?}, now {:?}",
+        "line {}: expected {:?}, got {:?}",
         common_lines + 1,
         differing_line(expected),
         differing_line(actual)
     )
 }
 
-/// Returns the script with the commands' current output.
+/// Runs the script, and returns its text with the expected output replaced by the actual output.
 fn run_script(path: &Path, script: &str) -> String {
     let mut runner = ScriptRunner::default();
     let mut output = String::new();
@@ -178,7 +178,7 @@ impl ScriptRunner {
 
         self.cluster = Some(Cluster::new(node_count, voter_count, |config| {
             config.pre_vote = find_option(args, "prevote") != Some("off");
-            config.count_reading_voter = find_option(args, "reader") == Some("counts");
+            config.count_reader_in_quorum = find_option(args, "reader") == Some("counts");
             config.retry_elections_early = find_option(args, "asks") == Some("again");
             config.check_quorum = find_option(args, "checkquorum") != Some("off");
             config.step_down_on_removal = find_option(args, "stepdown") == Some("on");
@@ -233,7 +233,7 @@ impl ScriptRunner {
                 node.raft.propose_conf_change_v2(&parse_change(args)?),
                 output,
             ),
-            "log" => load_log(node, args)?,
+            "log" => restart_with_log(node, args)?,
             "forget" => {
                 let RaftNodeStatus { term, leader, .. } = node.raft.status();
                 let sender = leader.filter(|leader| *leader != node_id).unwrap_or(MemberId(99));
@@ -315,7 +315,7 @@ impl ScriptRunner {
             writeln!(output, "{node_id} applies {}", format_entries(&processed_entries.applied))
                 .ok()?;
         }
-        print_events(node_id, node, output)
+        print_reads_and_snapshot_requests(node_id, node, output)
     }
 
     fn deliver_messages(
@@ -373,7 +373,7 @@ impl ScriptRunner {
                     node.process_output(&mut cluster.network);
                     while node.persist_next_write(&mut cluster.network) {}
                 }
-                print_events(node_id, node, output)?;
+                print_reads_and_snapshot_requests(node_id, node, output)?;
             }
 
             if self.cluster.as_ref()?.network.is_empty() {
@@ -408,7 +408,11 @@ impl ScriptRunner {
     }
 }
 
-fn print_events(node_id: MemberId, node: &mut Node, output: &mut String) -> Option<()> {
+fn print_reads_and_snapshot_requests(
+    node_id: MemberId,
+    node: &mut Node,
+    output: &mut String,
+) -> Option<()> {
     for read in node.reads.drain(..) {
         writeln!(output, "{node_id} may serve read {} at {}", read.ctx, read.index).ok()?;
     }
@@ -429,7 +433,7 @@ fn print_if_rejected<E: std::fmt::Display>(
 }
 
 /// Writes a log to the disk and restarts the node from it.
-fn load_log(node: &mut Node, args: &[&str]) -> Option<()> {
+fn restart_with_log(node: &mut Node, args: &[&str]) -> Option<()> {
     let first_index = node.disk.snapshot.index.next();
     let mut entries = Vec::new();
     let entry_terms = args.iter().filter(|arg| !arg.contains('='));

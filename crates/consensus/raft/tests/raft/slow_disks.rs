@@ -45,7 +45,7 @@ fn commits_within_sync_limit(mut cluster: Cluster, sync_ticks: u32) -> bool {
         loop {
             for (id, node) in &mut cluster.nodes {
                 node.process_output(&mut cluster.network);
-                // Messages without a write of their own wait only for earlier writes.
+                // A pending write that contains only messages needs no sync, so complete it now.
                 while node
                     .pending_writes
                     .front()

@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use mainstay_types::url::{Scheme, split_authority, split_host_port};
+use mainstay_types::url::{AuthorityParts, Scheme, split_authority, split_host_port};
 
 /// Returns the URLs trimmed and sorted. Returns `None` if one of them is not a valid peer URL, or
 /// if there are none.
@@ -24,8 +24,9 @@ fn normalize_peer_url(url: &str) -> Option<String> {
 
     let (scheme, after_scheme) = url.split_once(':')?;
     let scheme = Scheme::from_name(&scheme.to_ascii_lowercase())?;
-    let (user, address, suffix) =
-        after_scheme.strip_prefix("//").map_or((None, "", after_scheme), split_authority);
+    let empty_authority = AuthorityParts { user_info: None, host_port: "", suffix: after_scheme };
+    let AuthorityParts { user_info: user, host_port: address, suffix } =
+        after_scheme.strip_prefix("//").map_or(empty_authority, split_authority);
 
     let has_valid_form =
         scheme.is_socket() || (split_host_port(address).is_some() && !suffix.starts_with('/'));

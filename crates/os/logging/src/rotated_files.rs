@@ -52,59 +52,60 @@ impl RotatedFiles {
 
     /// Returns the path for a file that is rotated at the given time.
     pub(crate) fn path(&self, unix_micros: i64) -> PathBuf {
-        self.path_with_suffix(&self.format_stamp(unix_micros), "")
+        self.path_with_suffix(&self.format_timestamp(unix_micros), "")
     }
 
     /// Returns whether a rotated file with this timestamp exists, compressed or not.
-    pub(crate) fn exists_at(&self, unix_micros: i64) -> bool {
-        let stamp = self.format_stamp(unix_micros);
+    pub(crate) fn exists_with_timestamp(&self, unix_micros: i64) -> bool {
+        let timestamp = self.format_timestamp(unix_micros);
         ["", COMPRESSED_SUFFIX]
             .into_iter()
-            .any(|suffix| self.path_with_suffix(&stamp, suffix).exists())
+            .any(|suffix| self.path_with_suffix(&timestamp, suffix).exists())
     }
 
-    fn format_stamp(&self, unix_micros: i64) -> String {
+    fn format_timestamp(&self, unix_micros: i64) -> String {
         let offset = if self.uses_local_time { time::local_offset_micros(unix_micros) } else { 0 };
-        time::file_stamp(unix_micros.saturating_add(offset))
+        time::format_file_timestamp(unix_micros.saturating_add(offset))
     }
 
-    fn path_with_suffix(&self, stamp: &str, suffix: &str) -> PathBuf {
-        self.dir.join(format!("{}-{stamp}{}{suffix}", self.stem, self.extension))
+    fn path_with_suffix(&self, timestamp: &str, suffix: &str) -> PathBuf {
+        self.dir.join(format!("{}-{timestamp}{}{suffix}", self.stem, self.extension))
     }
 
     /// Returns the timestamps of all rotated files with the given suffix, newest first.
-    fn list_stamps(&self, suffix: &str) -> io::Result<Vec<String>> {
+    fn list_timestamps(&self, suffix: &str) -> io::Result<Vec<String>> {
         let suffix = format!("{}{suffix}", self.extension);
-        let mut stamps: Vec<String> = fs::read_dir(&self.dir)?
+        let mut timestamps: Vec<String> = fs::read_dir(&self.dir)?
             .filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.to_owned()))
             .filter_map(|name| {
-                let stamp =
+                let timestamp =
                     name.strip_prefix(&self.stem)?.strip_prefix('-')?.strip_suffix(&suffix)?;
-                is_timestamp(stamp).then(|| stamp.to_owned())
+                is_timestamp(timestamp).then(|| timestamp.to_owned())
             })
             .collect();
 
         // The timestamp format sorts chronologically.
-        stamps.sort_unstable_by(|a, b| b.cmp(a));
-        Ok(stamps)
+        timestamps.sort_unstable_by(|a, b| b.cmp(a));
+        Ok(timestamps)
     }
 
     /// Removes the oldest files if there are too many, and files that are too old.
     pub(crate) fn prune(&self, rotation: RotationPolicy, now_micros: i64) -> io::Result<()> {
-        let mut stamps = self.list_stamps("")?;
-        stamps.extend(self.list_stamps(COMPRESSED_SUFFIX)?);
-        stamps.sort_unstable_by(|a, b| b.cmp(a));
+        let mut timestamps = self.list_timestamps("")?;
+        timestamps.extend(self.list_timestamps(COMPRESSED_SUFFIX)?);
+        timestamps.sort_unstable_by(|a, b| b.cmp(a));
         // During compression, both the plain and the compressed file exist.
-        stamps.dedup();
+        timestamps.dedup();
 
-        let cutoff_stamp =
-            self.format_stamp(now_micros - i64::from(rotation.days_max) * 86_400_000_000);
-        for (rank, stamp) in stamps.iter().enumerate() {
-            let exceeds_count = rotation.backups_max > 0 && rank >= rotation.backups_max;
-            let is_expired = rotation.days_max > 0 && *stamp < cutoff_stamp;
-            if exceeds_count || is_expired {
-                remove_if_exists(&self.path_with_suffix(stamp, ""))?;
-                remove_if_exists(&self.path_with_suffix(stamp, COMPRESSED_SUFFIX))?;
+        let cutoff_timestamp =
+            self.format_timestamp(now_micros - i64::from(rotation.days_max) * 86_400_000_000);
+        for (newer_file_count, timestamp) in timestamps.iter().enumerate() {
+            let exceeds_file_limit =
+                rotation.backups_max > 0 && newer_file_count >= rotation.backups_max;
+            let is_expired = rotation.days_max > 0 && *timestamp < cutoff_timestamp;
+            if exceeds_file_limit || is_expired {
+                remove_if_exists(&self.path_with_suffix(timestamp, ""))?;
+                remove_if_exists(&self.path_with_suffix(timestamp, COMPRESSED_SUFFIX))?;
             }
         }
         Ok(())
@@ -112,18 +113,18 @@ impl RotatedFiles {
 
     /// Compresses all uncompressed files, after removing temporary files left by an earlier run.
     fn compress_all(&self) -> io::Result<()> {
-        for stamp in self.list_stamps(TEMP_SUFFIX)? {
-            remove_if_exists(&self.path_with_suffix(&stamp, TEMP_SUFFIX))?;
+        for timestamp in self.list_timestamps(TEMP_SUFFIX)? {
+            remove_if_exists(&self.path_with_suffix(&timestamp, TEMP_SUFFIX))?;
         }
-        for stamp in self.list_stamps("")? {
-            self.compress(&stamp)?;
+        for timestamp in self.list_timestamps("")? {
+            self.compress(&timestamp)?;
         }
         Ok(())
     }
 
-    fn compress(&self, stamp: &str) -> io::Result<()> {
-        let source_path = self.path_with_suffix(stamp, "");
-        let temp_path = self.path_with_suffix(stamp, TEMP_SUFFIX);
+    fn compress(&self, timestamp: &str) -> io::Result<()> {
+        let source_path = self.path_with_suffix(timestamp, "");
+        let temp_path = self.path_with_suffix(timestamp, TEMP_SUFFIX);
         let mut source = match File::open(&source_path) {
             // The file was removed in the meantime, because it was too old.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -139,7 +140,7 @@ impl RotatedFiles {
         // Sync before removing the original, so that a power failure cannot lose both copies.
         encoder.finish()?.sync_all()?;
 
-        let compressed_path = self.path_with_suffix(stamp, COMPRESSED_SUFFIX);
+        let compressed_path = self.path_with_suffix(timestamp, COMPRESSED_SUFFIX);
         fs::rename(&temp_path, &compressed_path)?;
         match fs::remove_file(&source_path) {
             // The original was pruned during compression, so remove the compressed copy too.
@@ -159,7 +160,7 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns whether `text` has the form of [`time::file_stamp`].
+/// Returns whether `text` has the form of [`time::format_file_timestamp`].
 fn is_timestamp(text: &str) -> bool {
     let pattern = b"0000-00-00T00-00-00.000";
     text.len() == pattern.len()
@@ -182,9 +183,9 @@ impl Compressor {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(crate) fn start(backups: RotatedFiles) -> io::Result<Compressor> {
+    pub(crate) fn start(rotated_files: RotatedFiles) -> io::Result<Compressor> {
         let (wakeups, receiver) = sync_channel(1);
-        let run_compressor = move || compress_on_wakeup(&backups, &receiver);
+        let run_compressor = move || compress_on_wakeup(&rotated_files, &receiver);
         let thread =
             std::thread::Builder::new().name("log-compress".to_owned()).spawn(run_compressor)?;
 
@@ -214,10 +215,10 @@ impl Drop for Compressor {
     }
 }
 
-fn compress_on_wakeup(backups: &RotatedFiles, receiver: &Receiver<()>) {
+fn compress_on_wakeup(rotated_files: &RotatedFiles, receiver: &Receiver<()>) {
     while receiver.recv().is_ok() {
         // Errors are not logged, because that would write to the rotating file. The next pass tries
         // again.
-        let _ = backups.compress_all();
+        let _ = rotated_files.compress_all();
     }
 }

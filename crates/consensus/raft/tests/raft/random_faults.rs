@@ -21,16 +21,35 @@ struct ReadId {
     ctx: u64,
 }
 
+/// A member between two crashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct MemberIncarnation {
+    id: MemberId,
+    incarnation: u32,
+}
+
+/// What all copies of an entry with the same index and term must agree on.
+struct AppendedEntry {
+    data: Bytes,
+    /// The term of the preceding entry, if it is known.
+    prev_term: Option<Term>,
+}
+
+struct CommittedEntry {
+    term: Term,
+    /// The term in which the entry was first seen to be committed.
+    commit_term: Term,
+}
+
 /// History of the run, against which the safety properties are checked.
 #[derive(Default)]
 struct SafetyChecker {
-    /// Election safety: the leader of each term, with its number of crashes.
-    leaders: BTreeMap<Term, (MemberId, u32)>,
-    /// Log matching: for each index and term, the entry's data and the term of the entry before it.
-    entries: BTreeMap<(Index, Term), (Bytes, Option<Term>)>,
-    /// Leader completeness: the term of each committed entry, and the term in which its commit was
-    /// observed.
-    committed: BTreeMap<Index, (Term, Term)>,
+    /// The leader of each term, for checking election safety.
+    leaders: BTreeMap<Term, MemberIncarnation>,
+    /// Every appended entry, for checking the log matching property.
+    entries: BTreeMap<(Index, Term), AppendedEntry>,
+    /// Every committed entry, for checking leader completeness.
+    committed: BTreeMap<Index, CommittedEntry>,
     applied: BTreeMap<Index, Entry>,
     highest_commit: Index,
     /// For each pending read, the highest commit index when it was requested.
@@ -43,16 +62,17 @@ impl SafetyChecker {
         let raft = &cluster.nodes[&id].raft;
         for entry in &output.appended {
             let prev_term = raft.entry_term(Index(entry.index.0 - 1));
-            let (recorded_data, recorded_prev_term) = self
+            let recorded_entry = self
                 .entries
                 .entry((entry.index, entry.term))
-                .or_insert((entry.data.clone(), prev_term));
+                .or_insert(AppendedEntry { data: entry.data.clone(), prev_term });
             assert_eq!(
-                *recorded_data, entry.data,
+                recorded_entry.data, entry.data,
                 "log matching: {}/{} differs",
                 entry.term, entry.index
             );
-            if let (Some(expected_term), Some(actual_term)) = (*recorded_prev_term, prev_term) {
+            if let (Some(expected_term), Some(actual_term)) = (recorded_entry.prev_term, prev_term)
+            {
                 assert_eq!(
                     expected_term, actual_term,
                     "log matching: the entry before {}/{} differs",
@@ -72,15 +92,17 @@ impl SafetyChecker {
         let status = node.raft.status();
 
         if status.role == Role::Leader {
-            let leader = *self.leaders.entry(status.term).or_insert((id, node.incarnation));
+            let leader = MemberIncarnation { id, incarnation: node.incarnation };
+            let recorded_leader = *self.leaders.entry(status.term).or_insert(leader);
             assert_eq!(
-                leader,
-                (id, node.incarnation),
+                recorded_leader, leader,
                 "election safety: term {} has two leaders",
                 status.term
             );
 
-            for (index, (term, commit_term)) in self.committed.range(status.first..) {
+            for (index, CommittedEntry { term, commit_term }) in
+                self.committed.range(status.first..)
+            {
                 // An outdated leader may lack entries that a later leader committed.
                 if *commit_term < status.term {
                     let local_term = node.raft.entry_term(*index);
@@ -92,7 +114,7 @@ impl SafetyChecker {
         for index in (self.highest_commit.0 + 1)..=status.commit.0 {
             let index = Index(index);
             if let Some(term) = node.raft.entry_term(index) {
-                self.committed.insert(index, (term, status.term));
+                self.committed.insert(index, CommittedEntry { term, commit_term: status.term });
                 if has_fixed_voters {
                     let replica_count = cluster
                         .nodes
@@ -108,7 +130,8 @@ impl SafetyChecker {
         }
         self.highest_commit = self.highest_commit.max(status.commit);
 
-        if let Some((index, (term, _))) = self.committed.range(..=status.commit).next_back()
+        if let Some((index, CommittedEntry { term, .. })) =
+            self.committed.range(..=status.commit).next_back()
             && let Some(local_term) = node.raft.entry_term(*index)
         {
             assert_eq!(local_term, *term, "state machine safety: {id} committed another {index}");
@@ -119,8 +142,12 @@ impl SafetyChecker {
         let node = cluster.node(id);
         for read in std::mem::take(&mut node.reads) {
             let read_id = ReadId { member: id, incarnation: node.incarnation, ctx: read.ctx };
-            if let Some(min_index) = self.pending_reads.remove(&read_id) {
-                assert!(read.index >= min_index, "a read at {} misses {min_index}", read.index);
+            if let Some(min_read_index) = self.pending_reads.remove(&read_id) {
+                assert!(
+                    read.index >= min_read_index,
+                    "a read at {} misses {min_read_index}",
+                    read.index
+                );
                 self.served_reads += 1;
             }
         }
@@ -156,7 +183,7 @@ impl Simulation {
             config.seed = seed.wrapping_mul(31).wrapping_add(config.id.0);
             config.pre_vote = pre_vote;
             config.check_quorum = check_quorum;
-            config.count_reading_voter = !seed.is_multiple_of(5);
+            config.count_reader_in_quorum = !seed.is_multiple_of(5);
             config.retry_elections_early = seed.is_multiple_of(3);
             config.step_down_on_removal = step_down_on_removal;
             config.election_tick = 4;
@@ -207,7 +234,7 @@ impl Simulation {
                 self.cluster.node(id).raft.transfer_leader(transferee);
             }
             985..990 if !self.has_fixed_voters => self.propose_random_conf_change(id),
-            _ => self.serve_snapshot(id),
+            _ => self.send_requested_snapshot(id),
         }
 
         self.process_output(id);
@@ -288,8 +315,8 @@ impl Simulation {
                 // In one of three cases the network heals. Otherwise it is split, sometimes in one
                 // direction only.
                 let crosses_partition = (random_bits >> from.0) & 1 != (random_bits >> to.0) & 1;
-                let is_open_direction = (random_bits >> 40) & 1 == 1 && from > to;
-                if !random_bits.is_multiple_of(3) && crosses_partition && !is_open_direction {
+                let is_unblocked_direction = (random_bits >> 40) & 1 == 1 && from > to;
+                if !random_bits.is_multiple_of(3) && crosses_partition && !is_unblocked_direction {
                     self.blocked_links.insert((*from, *to));
                 }
             }
@@ -328,7 +355,7 @@ impl Simulation {
         };
     }
 
-    fn serve_snapshot(&mut self, id: MemberId) {
+    fn send_requested_snapshot(&mut self, id: MemberId) {
         let node = self.cluster.node(id);
         let Some(follower) = node.snapshot_requests.pop() else { return };
         let snapshot = node.snapshot();
@@ -345,12 +372,12 @@ impl Simulation {
         self.blocked_links.clear();
         let ids: Vec<MemberId> = self.cluster.nodes.keys().copied().collect();
 
-        for round in 0..400 {
+        for iteration in 0..400 {
             for &id in &ids {
-                if round % 4 == 0 {
+                if iteration % 4 == 0 {
                     self.cluster.node(id).raft.tick();
                 }
-                self.serve_snapshot(id);
+                self.send_requested_snapshot(id);
                 self.process_output(id);
                 let Cluster { nodes, network } = &mut self.cluster;
                 while nodes.get_mut(&id).expect("the node exists").persist_next_write(network) {}
@@ -360,7 +387,7 @@ impl Simulation {
             for message in std::mem::take(&mut self.cluster.network) {
                 self.deliver_message(message);
             }
-            if round > 100 && self.has_converged() {
+            if iteration > 100 && self.has_converged() {
                 return true;
             }
         }
@@ -422,7 +449,7 @@ fn run_seeds(seeds: std::ops::Range<u64>, node_count: u64, voter_count: u64, ste
                 recovered_runs += usize::from(outcome.has_recovered);
             }
             Err(panic_payload) => {
-                eprintln!("failed with seed {seed} of {node_count} cores, {steps} steps");
+                eprintln!("failed with seed {seed} of {node_count} nodes, {steps} steps");
                 std::panic::resume_unwind(panic_payload);
             }
         }
