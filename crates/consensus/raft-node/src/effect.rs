@@ -52,11 +52,6 @@ pub enum Effect {
         /// The last index applied.
         index: Index,
     },
-    /// WAL segments that contain no entries after `to` may be removed.
-    ReleaseLog {
-        /// The last index covered by a snapshot.
-        to: Index,
-    },
     /// The leader or its term has changed, or the leader was lost. The node resends unconfirmed
     /// reads to the new leader by itself.
     LeaderChanged {

@@ -165,10 +165,7 @@ impl RaftNode {
             RaftInput::ConfChangeApplied { index, change } => {
                 self.on_conf_change_applied(index, change)
             }
-            RaftInput::SnapshotTaken { index } => {
-                self.policy.on_snapshot_taken(index);
-                self.pending_effects.push(Effect::ReleaseLog { to: index });
-            }
+            RaftInput::SnapshotTaken { index } => self.policy.on_snapshot_taken(index),
             RaftInput::SnapshotReady { to, snapshot } => {
                 // Raft may no longer need the snapshot. `SnapshotSent` follows either way.
                 self.raft.send_snapshot(to, snapshot);

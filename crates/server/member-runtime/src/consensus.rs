@@ -339,7 +339,6 @@ impl Consensus {
             }
             // The apply thread takes the snapshot of its current state, at this index or later.
             Effect::TakeSnapshot { .. } => self.shared.apply.take_snapshot(),
-            Effect::ReleaseLog { .. } => {}
             Effect::ReadLog(read) => {
                 self.shared.log_reads.send_replacing(read, |queued_read| queued_read.to == read.to);
             }

@@ -143,10 +143,7 @@ impl TestCluster {
                 let entries = log_suffix.take_while(|entry| entry.index <= read.last.0).take(2);
                 self.feed(id, RaftInput::LogRead(read, entries.cloned().collect()));
             }
-            Effect::ReleaseLog { .. }
-            | Effect::LeaderChanged { .. }
-            | Effect::HandingOver { .. }
-            | Effect::Ignored { .. } => {}
+            Effect::LeaderChanged { .. } | Effect::HandingOver { .. } | Effect::Ignored { .. } => {}
         }
     }
 

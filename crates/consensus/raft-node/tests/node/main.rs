@@ -132,7 +132,7 @@ fn snapshots_are_taken_one_at_a_time_at_configured_interval() {
             let index = *snapshot_indexes.last().expect("a snapshot was requested");
             member.feed(RaftInput::SnapshotTaken { index });
             let effects = persist_and_apply(&mut member);
-            assert!(matches!(effects.as_slice(), [Effect::ReleaseLog { to }] if *to == index));
+            assert!(effects.is_empty(), "{effects:?}");
         }
     }
 
