@@ -85,7 +85,8 @@ impl UpstreamEtcd {
 
     fn start_and_read_responses(&self, disk: &SimDisk) -> anyhow::Result<ResponseDigests> {
         let directory = TempDataDir::copy_from(disk)?;
-        let (client_port, peer_port) = mainstay_testing::free_ports();
+        let mainstay_testing::MemberPorts { client: client_port, peer: peer_port } =
+            mainstay_testing::free_ports();
         let log_file = fs::File::create(directory.0.path().join("log"))?;
         let local_url = |port: u16| format!("http://127.0.0.1:{port}");
 

@@ -13,15 +13,15 @@ mod crash_loop;
 pub mod differential;
 mod kubelet;
 mod load;
+pub mod long_timeouts;
 mod member;
-pub mod patient;
 mod process;
 pub mod secrets;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use mainstay_testing::own_programs;
+use mainstay_testing::workspace_binaries;
 
 pub use crash_loop::CrashLoop;
 pub use kubelet::{FakeKubelet, write_executable_script};
@@ -51,9 +51,9 @@ pub fn mainstay_binary(name: &str) -> PathBuf {
 
     let directory = BUILD_DIRECTORY.get_or_init(|| {
         let directory =
-            own_programs::build_directory().expect("the path of the test binary is known");
+            workspace_binaries::build_directory().expect("the path of the test binary is known");
         let binaries = ["etcd", "etcdctl", "etcdutl", "mainstay-operator", "xtask"];
-        own_programs::build(env!("CARGO"), &directory, &binaries, &[])
+        workspace_binaries::build(env!("CARGO"), &directory, &binaries, &[])
             .expect("Mainstay's binaries should build");
         directory
     });

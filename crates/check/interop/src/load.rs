@@ -59,7 +59,7 @@ pub struct LoadRunSummary {
 }
 
 async fn connect(endpoint: &str) -> anyhow::Result<Client> {
-    Client::connect(endpoint, &crate::patient::options()).await.map_err(anyhow::Error::from)
+    Client::connect(endpoint, &crate::long_timeouts::options()).await.map_err(anyhow::Error::from)
 }
 
 /// Counters that the writers update and the run waits for.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_testing::{TIMEOUT, http, pause_with_backoff, until_some};
+use mainstay_testing::{MemberPorts, TIMEOUT, http, pause_with_backoff, until_some};
 
 use crate::cluster::Implementation;
 use crate::signal::{self, Signal};
@@ -28,7 +28,7 @@ pub struct LaunchSpec {
     /// Data directory, passed as `--data-dir`.
     pub data_dir: PathBuf,
     /// The client port and the peer port; see [`mainstay_testing::free_ports`].
-    pub ports: (u16, u16),
+    pub ports: MemberPorts,
     /// Additional flags.
     pub flags: Vec<String>,
     /// Additional environment variables.
@@ -74,7 +74,7 @@ impl LaunchSpec {
             EtcdKind::Mainstay => mainstay_binary("etcd"),
             EtcdKind::Upstream => Implementation::Upstream.binary()?,
         };
-        let (client_port, peer_port) = self.ports;
+        let MemberPorts { client: client_port, peer: peer_port } = self.ports;
         let client_url = format!("http://127.0.0.1:{client_port}");
         let peer_url = format!("http://127.0.0.1:{peer_port}");
 
@@ -131,7 +131,7 @@ pub struct StandaloneMember {
 impl StandaloneMember {
     /// Returns `host:port` for clients.
     pub fn endpoint(&self) -> String {
-        let (client_port, _) = self.spec.ports;
+        let client_port = self.spec.ports.client;
         format!("127.0.0.1:{client_port}")
     }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mainstay_testing::own_programs;
+use mainstay_testing::workspace_binaries;
 
 use crate::realkube::{Realkube, expect_success};
 
@@ -32,8 +32,10 @@ pub(crate) struct ContainerImages {
 impl ContainerImages {
     /// Builds the Mainstay binaries if they are out of date, and then the images.
     pub(crate) fn build(realkube: &Realkube, initial_etcd: &InitialEtcd) -> ContainerImages {
-        let build_dir = own_programs::build_directory().expect("a running program has a path");
-        own_programs::build(env!("CARGO"), &build_dir, &["xtask"], &[]).expect("xtask builds");
+        let build_dir =
+            workspace_binaries::build_directory().expect("a running program has a path");
+        workspace_binaries::build(env!("CARGO"), &build_dir, &["xtask"], &[])
+            .expect("xtask builds");
 
         let image_dir = realkube.directory.join("images");
         let mut xtask = Command::new(build_dir.join("xtask"));

@@ -15,13 +15,13 @@
 mod directory;
 mod hosts;
 pub mod http;
-pub mod own_programs;
 mod ports;
 pub mod signal;
 mod skipped;
 mod soak;
 mod temp_path;
 mod wait;
+pub mod workspace_binaries;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ use std::sync::{Mutex, PoisonError};
 
 pub use directory::TestDirectory;
 pub use hosts::{HostsError, SimulatedHosts};
-pub use ports::free_ports;
+pub use ports::{MemberPorts, free_ports};
 pub use skipped::{SkippedTest, last_skipped_tests, take_skipped_tests};
 pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_env_vars, is_soak};
 pub use temp_path::temp_path;

@@ -21,15 +21,24 @@ struct PortReservation {
     unused_ports: std::ops::Range<u16>,
 }
 
+/// The two ports that an etcd member listens on.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberPorts {
+    /// Port for requests from clients.
+    pub client: u16,
+    /// Port for traffic from other members.
+    pub peer: u16,
+}
+
 /// Returns a client port and a peer port that are currently free on the loopback interface. Other
 /// callers get different ports, even in other processes.
 ///
 /// # Panics
 /// Panics if no port is free.
-pub fn free_ports() -> (u16, u16) {
+pub fn free_ports() -> MemberPorts {
     static RESERVATION: Mutex<PortReservation> = Mutex::new(PortReservation::EMPTY);
     let mut reservation = RESERVATION.lock().unwrap_or_else(PoisonError::into_inner);
-    (reservation.allocate_port(), reservation.allocate_port())
+    MemberPorts { client: reservation.allocate_port(), peer: reservation.allocate_port() }
 }
 
 impl PortReservation {

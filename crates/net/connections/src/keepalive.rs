@@ -4,6 +4,7 @@ use std::time::Duration;
 
 /// HTTP/2 keepalive (`--grpc-keepalive-interval`, `-timeout`, `-min-time`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME KeepaliveConfig=Http2Keepalive
 pub struct KeepaliveConfig {
     /// Idle time after which the server pings a connection. `None` disables pings.
     pub interval: Option<Duration>,

@@ -138,7 +138,7 @@ pub(crate) struct ServerPorts {
 impl ServerPorts {
     /// Picks two unused ports.
     pub(crate) fn allocate() -> ServerPorts {
-        let (client, peer) = mainstay_testing::free_ports();
+        let mainstay_testing::MemberPorts { client, peer } = mainstay_testing::free_ports();
         ServerPorts { client, peer }
     }
 }

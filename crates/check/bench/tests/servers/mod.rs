@@ -6,15 +6,15 @@
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use mainstay_testing::own_programs;
+use mainstay_testing::workspace_binaries;
 
 /// Returns the path of Mainstay's `etcd` binary, building it first if it is out of date.
 pub(crate) fn mainstay_binary() -> PathBuf {
     static BINARY_PATH: OnceLock<PathBuf> = OnceLock::new();
     let build_binary = || {
         let directory =
-            own_programs::build_directory().expect("failed to locate the build directory");
-        own_programs::build(env!("CARGO"), &directory, &["etcd"], &[])
+            workspace_binaries::build_directory().expect("failed to locate the build directory");
+        workspace_binaries::build(env!("CARGO"), &directory, &["etcd"], &[])
             .expect("failed to build the etcd binary");
         directory.join("etcd")
     };

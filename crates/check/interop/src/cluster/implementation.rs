@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use mainstay_testing::own_programs;
+use mainstay_testing::workspace_binaries;
 
 use crate::{UpstreamBinary, find_tool, find_upstream_binary, mainstay_binary, report_missing};
 
@@ -128,7 +128,7 @@ fn build_upstream_member(module: &str, version: &str) -> Option<PathBuf> {
     let mut binaries = BUILT_BINARIES.lock().expect("an earlier Go build panicked");
     let path = binaries.entry(version.to_owned()).or_insert_with(|| {
         let directory =
-            own_programs::build_directory().expect("the path of the test binary is known");
+            workspace_binaries::build_directory().expect("the path of the test binary is known");
         let path = directory.join(format!("go-member-{version}"));
         let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("go-member").join(module);
 

@@ -7,8 +7,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_testing::SimulatedHosts;
 use mainstay_testing::TIMEOUT;
+use mainstay_testing::{MemberPorts, SimulatedHosts};
 
 use super::{Implementation, UpstreamVersion};
 use crate::secrets;
@@ -52,7 +52,7 @@ impl ClusterNode {
         data_dir: PathBuf,
         flags: Vec<String>,
     ) -> ClusterNode {
-        let (client_port, peer_port) = crate::free_ports();
+        let MemberPorts { client: client_port, peer: peer_port } = crate::free_ports();
         ClusterNode {
             name: name.to_owned(),
             implementation,

@@ -63,7 +63,8 @@ impl ProcessCluster {
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
-        let options = ClientOptions { login: self.login.clone(), ..crate::patient::options() };
+        let options =
+            ClientOptions { login: self.login.clone(), ..crate::long_timeouts::options() };
         self.runtime.block_on(query(self.nodes[member].endpoint(), options, send_request))
     }
 

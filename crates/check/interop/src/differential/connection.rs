@@ -57,7 +57,7 @@ pub(crate) struct MemberConnection {
 impl MemberConnection {
     /// Connects to a member, which must have no other clients.
     pub(crate) async fn connect(member: &StandaloneMember) -> anyhow::Result<MemberConnection> {
-        let options = ClientOptions { send_bytes_max: 64 << 20, ..crate::patient::options() };
+        let options = ClientOptions { send_bytes_max: 64 << 20, ..crate::long_timeouts::options() };
         let endpoint = member.endpoint();
         let client =
             Client::connect(&endpoint, &options).await.map_err(|e| anyhow!("{endpoint}: {e}"))?;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{MemberPorts, TIMEOUT};
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// One invocation of etcdctl.
 #[derive(Clone, Debug)]
@@ -73,7 +73,7 @@ pub(crate) struct EtcdctlSession {
 pub(crate) fn run_steps(
     etcdctl_path: &Path,
     kind: EtcdKind,
-    ports: (u16, u16),
+    ports: MemberPorts,
     steps: &[EtcdctlStep],
 ) -> Option<Vec<StepOutput>> {
     let mut session = EtcdctlSession::new(etcdctl_path, kind, ports)?;
@@ -87,7 +87,7 @@ impl EtcdctlSession {
     pub(crate) fn new(
         etcdctl_path: &Path,
         kind: EtcdKind,
-        ports: (u16, u16),
+        ports: MemberPorts,
     ) -> Option<EtcdctlSession> {
         let directory = TestDirectory::new("etcdctl");
         let mut spec =
@@ -105,7 +105,7 @@ impl EtcdctlSession {
 
     /// Returns the member's client port.
     pub(crate) fn port(&self) -> u16 {
-        self.member.spec().ports.0
+        self.member.spec().ports.client
     }
 
     /// Switches to another etcdctl binary for the following steps.
@@ -124,7 +124,7 @@ impl EtcdctlSession {
             .replace("$FILE", &file)
             .replace("$REV", &self.revision);
 
-        let mut command = patient::etcdctl(&self.etcdctl_path);
+        let mut command = long_timeouts::etcdctl(&self.etcdctl_path);
         command
             .args(line.split(' ').filter(|word| !word.is_empty()))
             .env("ETCDCTL_API", "3")
@@ -150,7 +150,7 @@ impl EtcdctlSession {
         leading_args: &str,
         trailing_args: &str,
     ) -> StepOutput {
-        let mut command = patient::etcdctl(&self.etcdctl_path);
+        let mut command = long_timeouts::etcdctl(&self.etcdctl_path);
         command
             .args(leading_args.split(' '))
             .arg(format!("--endpoints={}", self.member.endpoint()))

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
 use crate::disk_slow::{current_thread_runtime, put_request, read_test_key};
-use crate::patient;
+use crate::long_timeouts;
 use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, mainstay_binary};
 use mainstay_testing::until;
@@ -46,13 +46,13 @@ fn connection_flood_leaves_file_descriptors_for_member_files() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--snapshot-count=5");
     let _member = KillOnDrop(spawn_with_fd_limit(300, &spec));
-    let address = ("127.0.0.1", spec.ports.0);
+    let address = ("127.0.0.1", spec.ports.client);
     let endpoint = format!("http://{}:{}", address.0, address.1);
 
     let runtime = current_thread_runtime();
     until("the client port is open", || TcpStream::connect(address).is_ok());
     let client = runtime.block_on(async {
-        let client = Client::connect(&endpoint, &patient::options())
+        let client = Client::connect(&endpoint, &long_timeouts::options())
             .await
             .expect("the member accepts connections");
         client.kv().put(put_request(0)).await.expect("the write succeeds");
@@ -72,7 +72,7 @@ fn connection_flood_leaves_file_descriptors_for_member_files() {
 
     drop(idle_connections);
     runtime.block_on(async {
-        let new_client = Client::connect(&endpoint, &patient::options())
+        let new_client = Client::connect(&endpoint, &long_timeouts::options())
             .await
             .expect("the member accepts connections");
         assert_eq!(read_test_key(&new_client, false).await.kvs[0].version, 101);

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use crate::fault::{SmallDisk, SyscallFault};
-use crate::patient;
+use crate::long_timeouts;
 use mainstay_bolt::{Bolt, WriteBatch};
 use mainstay_env_os::OsDisk;
 use mainstay_interop::cluster::{ClusterSpec, Implementation};
@@ -160,7 +160,7 @@ fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
     let member = spec.run().expect("the Mainstay binary exists");
     let workload = BlockingLoad::new(1);
     let endpoint = member.endpoint();
-    let options = patient::options();
+    let options = long_timeouts::options();
     let client = workload
         .runtime
         .block_on(mainstay_client::Client::connect(&endpoint, &options))
@@ -211,7 +211,7 @@ fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
     assert_eq!(status.code(), tonic::Code::DataLoss, "{status}");
 
     let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
-    let output = patient::etcdctl(upstream_etcdctl)
+    let output = long_timeouts::etcdctl(upstream_etcdctl)
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &member.endpoint(), "get", "k0007"])
         .output()
@@ -241,7 +241,8 @@ fn db_read_error_stops_member_without_marking_db_as_damaged() {
     };
     // Read every page. Errors are ignored, because another read may stop the member first.
     let _ = BlockingLoad::new(1).runtime.block_on(async {
-        let client = mainstay_client::Client::connect(&endpoint, &patient::options()).await.ok()?;
+        let client =
+            mainstay_client::Client::connect(&endpoint, &long_timeouts::options()).await.ok()?;
         let mut chunks = client.maintenance().snapshot(pb::SnapshotRequest {}).await.ok()?;
         while chunks.get_mut().message().await.ok()?.is_some() {}
         Some(())
@@ -370,7 +371,7 @@ fn assert_survives_full_disk(
 }
 
 async fn connect(endpoint: &str) -> mainstay_client::Client {
-    mainstay_client::Client::connect(endpoint, &patient::options())
+    mainstay_client::Client::connect(endpoint, &long_timeouts::options())
         .await
         .expect("the member accepts connections")
 }
@@ -418,7 +419,7 @@ async fn probe_write(endpoint: &str, value_len: usize) -> String {
     };
 
     let txn_future = async {
-        let options = patient::options();
+        let options = long_timeouts::options();
         let client = mainstay_client::Client::connect(endpoint, &options)
             .await
             .map_err(|error| tonic::Status::unavailable(error.to_string()))?;

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::fault::SmallDisk;
-use crate::patient;
+use crate::long_timeouts;
 use mainstay_client::Client;
 use mainstay_interop::cluster::{self, ClusterSpec, Implementation, ProcessCluster};
 use mainstay_interop::{DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
@@ -65,7 +65,7 @@ impl BlockingLoad {
         F: Future<Output = Result<T, tonic::Status>>,
     {
         let call_future = async {
-            let client = Client::connect(&member.endpoint(), &patient::options())
+            let client = Client::connect(&member.endpoint(), &long_timeouts::options())
                 .await
                 .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
             let mut call = std::pin::pin!(call(client));

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use crate::fault::SyscallFault;
-use crate::patient;
+use crate::long_timeouts;
 use mainstay_client::Client;
 use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster};
 use mainstay_interop::{DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
@@ -63,7 +63,7 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
         // store, so wait until a later entry has been applied.
         mainstay_testing::until("a later entry is applied", || {
             runtime.block_on(async {
-                let client = Client::connect(&member.endpoint(), &patient::options()).await;
+                let client = Client::connect(&member.endpoint(), &long_timeouts::options()).await;
                 client.expect("the member accepts connections").kv().txn(noop_txn()).await.is_ok()
             })
         });
@@ -83,7 +83,7 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
         return;
     };
     runtime.block_on(async {
-        let client = Client::connect(&member.endpoint(), &patient::options())
+        let client = Client::connect(&member.endpoint(), &long_timeouts::options())
             .await
             .expect("the member accepts connections");
         let start_time = Instant::now();

@@ -9,7 +9,7 @@ use std::process::Stdio;
 use crate::ctl::{
     EtcdctlSession, EtcdctlStep, StepOutput, run_steps, step, step_until_lines, step_with_input,
 };
-use crate::patient;
+use crate::long_timeouts;
 use mainstay_interop::{
     EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports,
     mainstay_binary,
@@ -423,7 +423,7 @@ fn etcdctl_endpoint_status_includes_all_3_5_fields() {
 
 #[test]
 fn etcdctl_times_out_on_unreachable_endpoint() {
-    let closed_port = free_ports().0;
+    let closed_port = free_ports().client;
     let unreachable_step = |command: &str| {
         step(&format!(
             "{command} --endpoints 127.0.0.1:{closed_port} --command-timeout 1s --dial-timeout 1s"
@@ -487,7 +487,7 @@ fn etcdctl_watch_and_keep_alive_resume_after_member_restart() {
     let mut member = spec.run().expect("the Mainstay binary exists");
     let endpoint = member.endpoint();
     let etcdctl_command = |line: &str| {
-        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         command.args(["--endpoints", &endpoint]).args(line.split(' ')).stdout(Stdio::piped());
         command
     };

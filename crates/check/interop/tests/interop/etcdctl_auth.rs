@@ -2,7 +2,7 @@
 //! against Mainstay and etcd 3.5.16. The same command line must produce the same output.
 
 use crate::ctl::{EtcdctlStep, StepOutput, run_steps, step, step_with_input};
-use crate::patient;
+use crate::long_timeouts;
 use mainstay_interop::{
     EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports,
     mainstay_binary,
@@ -186,7 +186,7 @@ fn etcdctl_login_times_out_on_unresponsive_server() {
     let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .run()
         .expect("the Mainstay binary exists");
-    let output = patient::etcdctl(&etcdctl)
+    let output = long_timeouts::etcdctl(&etcdctl)
         .args(["--endpoints", &format!("{endpoint},{}", member.endpoint())])
         .args(["--user=a:b", "put", "k", "v"])
         .output()

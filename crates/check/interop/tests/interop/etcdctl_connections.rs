@@ -13,7 +13,7 @@ use mainstay_interop::{
 };
 use mainstay_testing::{TIMEOUT, until, until_some};
 
-use crate::patient;
+use crate::long_timeouts;
 
 fn start_member(name: &str, flags: &[String]) -> (TestDirectory, StandaloneMember) {
     let directory = TestDirectory::new(name);
@@ -24,7 +24,7 @@ fn start_member(name: &str, flags: &[String]) -> (TestDirectory, StandaloneMembe
 }
 
 fn etcdctl(endpoint: &str) -> Command {
-    let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+    let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
     command.args(["--endpoints", endpoint]).stdin(Stdio::null());
     command
 }
@@ -268,7 +268,7 @@ fn etcdctl_per_endpoint_commands_report_wrong_password_or_missing_ca() {
 #[test]
 fn etcdctl_accepts_endpoint_without_host_and_zero_timeouts() {
     let (_directory, member) = start_member("etcdctl-short", &[]);
-    let endpoint = format!(":{}", member.spec().ports.0);
+    let endpoint = format!(":{}", member.spec().ports.client);
     run_ok(etcdctl(&endpoint).args(["--dial-timeout=0", "--keepalive-timeout=0", "get", "k"]));
 }
 

@@ -12,8 +12,8 @@ use mainstay_interop::{
 };
 use mainstay_testing::TIMEOUT;
 
-use crate::patient;
-use crate::trio::CommandOutput;
+use crate::long_timeouts;
+use crate::three_member_cluster::CommandOutput;
 
 /// A Mainstay member and the paths of both etcdctl binaries.
 struct EtcdctlFixture {
@@ -44,7 +44,7 @@ impl EtcdctlFixture {
     }
 
     fn command(&self, etcdctl: &PathBuf, line: &str) -> Command {
-        let mut command = patient::etcdctl(etcdctl);
+        let mut command = long_timeouts::etcdctl(etcdctl);
         command.args(["--endpoints", &self.member.endpoint()]).args(line.split(' '));
         command.stdin(Stdio::null());
         command
@@ -147,7 +147,7 @@ fn etcdctl_lock_passes_key_and_revision_to_child_command() {
 fn etcdctl_cluster_env_var_uses_urls_from_member_list() {
     let Some(fixture) = EtcdctlFixture::new("cluster-variable") else { return };
     for etcdctl in fixture.etcdctl_binaries() {
-        let mut command = patient::etcdctl(etcdctl);
+        let mut command = long_timeouts::etcdctl(etcdctl);
         let address = fixture.member.endpoint().replace("http://", "");
         command
             .args(["endpoint", "status", "--endpoints", &address])

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::trio::{
+use crate::three_member_cluster::{
     ClusterPorts, CommandOutput, ThreeMemberCluster, build_etcdctl_command, debian_etcdctl,
     eventually, free_cluster_ports, run_etcdctl_line,
 };

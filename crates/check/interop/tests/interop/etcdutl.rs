@@ -11,14 +11,15 @@ use mainstay_interop::{
     find_upstream_binary, mainstay_binary,
 };
 
-use crate::patient;
+use crate::long_timeouts;
 use crate::repair::find_last_record_byte;
-use crate::trio::CommandOutput;
+use crate::three_member_cluster::CommandOutput;
 
 fn run_tool(binary: &Path, args: &[&str]) -> Output {
     // Only etcdctl accepts `--endpoints`.
     let is_etcdctl = args.iter().any(|arg| arg.starts_with("--endpoints"));
-    let mut command = if is_etcdctl { patient::etcdctl(binary) } else { Command::new(binary) };
+    let mut command =
+        if is_etcdctl { long_timeouts::etcdctl(binary) } else { Command::new(binary) };
     command.args(args).output().unwrap_or_else(|error| panic!("{}: {error}", binary.display()))
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mainstay_interop::secrets::CapturedOutputs;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports, mainstay_binary};
 use mainstay_testing::http::TestHttpClient;
-use mainstay_testing::own_programs;
+use mainstay_testing::{MemberPorts, workspace_binaries};
 use mainstay_testing::{TIMEOUT, pause};
 
 /// Failpoints that are only hit by a follower that receives a snapshot.
@@ -33,9 +33,9 @@ fn failpoints_etcd() -> &'static Path {
             return PathBuf::from(path);
         }
 
-        let directory = own_programs::build_directory().expect("a running test has a path");
+        let directory = workspace_binaries::build_directory().expect("a running test has a path");
         let build = |cargo_args| {
-            own_programs::build(env!("CARGO"), &directory, &["etcd"], cargo_args)
+            workspace_binaries::build(env!("CARGO"), &directory, &["etcd"], cargo_args)
                 .expect("etcd builds");
         };
 
@@ -61,9 +61,9 @@ struct FailpointsMember {
 impl FailpointsMember {
     /// Starts a member with `GOFAIL_FAILPOINTS` set to `failpoints`, and waits until it is healthy.
     fn start(directory: &Path, name: &str, failpoints: &str, flags: &[String]) -> FailpointsMember {
-        let (failpoints_port, _) = free_ports();
+        let failpoints_port = free_ports().client;
         let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")));
-        let (client_port, peer_port) = spec.ports;
+        let MemberPorts { client: client_port, peer: peer_port } = spec.ports;
         let normal_command = spec.command().expect("the Mainstay binary exists");
         let log_path = directory.join(format!("{name}.log"));
         let log_file = std::fs::File::create(&log_path).expect("create the log file");
@@ -210,7 +210,7 @@ fn every_failpoint_is_hit_and_counted() {
     });
 
     // A member that joins late receives a snapshot.
-    let (_, follower_port) = free_ports();
+    let follower_port = free_ports().peer;
     let follower_url = format!("http://127.0.0.1:{follower_port}");
     let leader_url = format!("http://127.0.0.1:{}", member.peer_port);
     member.run_etcdctl_ok(&["member", "add", "m2", &format!("--peer-urls={follower_url}")]);

@@ -11,10 +11,11 @@ use mainstay_interop::{
     EtcdKind, InteractiveProcess, LaunchSpec, TestDirectory, find_tool, free_ports,
     mainstay_binary, unshare_command,
 };
+use mainstay_testing::MemberPorts;
 use tokio::net::TcpSocket;
 
 use crate::disk_slow::current_thread_runtime;
-use crate::patient;
+use crate::long_timeouts;
 
 /// Runs a command that must succeed, and returns its output.
 fn run_ok(command: &mut Command) -> String {
@@ -36,11 +37,11 @@ fn start_and_wait_for_log(command: &mut Command, message: &str) -> InteractivePr
 fn start_two_members(
     directory: &TestDirectory,
     address: &str,
-    ports: [(u16, u16); 2],
+    ports: [MemberPorts; 2],
     new_command: impl Fn(&str) -> Command,
 ) -> [InteractiveProcess; 2] {
-    let client_ports = ports.map(|(client_port, _)| client_port);
-    let peer_ports = ports.map(|(_, peer_port)| peer_port);
+    let client_ports = ports.map(|ports| ports.client);
+    let peer_ports = ports.map(|ports| ports.peer);
     let peer_url = |index: usize| format!("http://etcd.test:{}", peer_ports[index]);
     let start_member = |index: usize, flags: &[&str]| {
         let mut command = new_command("etcd");
@@ -57,7 +58,9 @@ fn start_two_members(
 
     let first_member = start_member(0, &[&format!("--initial-cluster=m0={}", peer_url(0))]);
     let mut member_add = new_command("etcdctl");
-    member_add.args(patient::flags()).arg(format!("--endpoints=etcd.test:{}", client_ports[0]));
+    member_add
+        .args(long_timeouts::flags())
+        .arg(format!("--endpoints=etcd.test:{}", client_ports[0]));
     run_ok(member_add.args(["member", "add", "m1", "--peer-urls", &peer_url(1)]));
     let cluster_flag = format!("--initial-cluster=m0={},m1={}", peer_url(0), peer_url(1));
     [first_member, start_member(1, &[&cluster_flag, "--initial-cluster-state=existing"])]
@@ -86,7 +89,8 @@ fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
     };
 
     let ports = [free_ports(), free_ports()];
-    let [(client_port, first_peer_port), (_, second_peer_port)] = ports;
+    let client_port = ports[0].client;
+    let [first_peer_port, second_peer_port] = ports.map(|ports| ports.peer);
     let runtime = current_thread_runtime();
     let _runtime_guard = runtime.enter();
     // The kernel drops connection attempts to a listener whose accept queue is full.
@@ -104,12 +108,12 @@ fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
     for (name, ready_message) in
         [("gateway", "ready to proxy"), ("grpc-proxy", "started gRPC proxy")]
     {
-        let address = format!("127.0.0.1:{}", free_ports().0);
+        let address = format!("127.0.0.1:{}", free_ports().client);
         let mut command = new_command("etcd");
         command.args([name, "start", "--listen-addr", &address]);
         command.arg(format!("--endpoints=etcd.test:{client_port}"));
         let _server = start_and_wait_for_log(&mut command, ready_message);
-        let mut put_command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut put_command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         run_ok(put_command.args(["--endpoints", &address, "put", "k", name]));
     }
 }
@@ -184,7 +188,7 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
         .expect("write the file");
 
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let url = format!("https://127.0.0.1:{}", spec.ports.0);
+    let url = format!("https://127.0.0.1:{}", spec.ports.client);
     let mut member_command = spec.command().expect("the Mainstay binary exists");
     member_command.args(["--listen-client-urls", &url, "--cert-file=crt", "--key-file=key"]);
     let _member = start_and_wait_for_log(
@@ -195,7 +199,7 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
     // Process substitution passes each file as a pipe, which can be read only once.
     let script = r#"exec "$0" "$@" --cacert <(cat crt) --cert <(cat crt) --key <(cat key) put k v"#;
     let mut put_command = Command::new(bash);
-    put_command.args(["-c", script]).arg(mainstay_binary("etcdctl")).args(patient::flags());
+    put_command.args(["-c", script]).arg(mainstay_binary("etcdctl")).args(long_timeouts::flags());
     run_ok(
         put_command
             .arg(format!("--endpoints=https://127.0.0.1:1,{url}"))
@@ -203,8 +207,10 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
     );
 
     let ca_file = directory.path().join("crt");
-    let options =
-        mainstay_client::ClientOptions { ca_file: Some(ca_file.clone()), ..patient::options() };
+    let options = mainstay_client::ClientOptions {
+        ca_file: Some(ca_file.clone()),
+        ..long_timeouts::options()
+    };
     current_thread_runtime().block_on(async {
         mainstay_client::probe(&url, &options).await.expect("the server is trusted");
         std::fs::remove_file(ca_file).expect("the file exists");
@@ -222,7 +228,7 @@ fn etcdctl_raises_open_file_limit_for_itself_but_not_for_child() {
     command.args(["-c", "ulimit -Sn 100 && ulimit -Hn 500 && exec \"$0\" \"$@\""]);
     command
         .arg(mainstay_binary("etcdctl"))
-        .args(patient::flags())
+        .args(long_timeouts::flags())
         .args(["--endpoints", &member.endpoint()]);
 
     // etcdctl must ignore SIGUSR1, which is fatal by default. It lowers its open file limit to
@@ -246,7 +252,7 @@ fn etcdctl_supports_nonblocking_stdin_and_stdout() {
         child_socket.set_nonblocking(true).expect("set nonblocking mode");
         let child_stdio =
             || Stdio::from(OwnedFd::from(child_socket.try_clone().expect("clone the socket")));
-        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         command.args(["--endpoints", &member.endpoint()]).args(args);
         (
             command.stdin(child_stdio()).stdout(child_stdio()).spawn().expect("the command runs"),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::ctl::{
     EtcdctlSession, EtcdctlStep, StepOutput, step, step_until_lines, step_with_input,
 };
-use crate::patient;
+use crate::long_timeouts;
 use mainstay_client::{Client, ClientOptions};
 use mainstay_interop::signal::Signal;
 use mainstay_interop::{
@@ -16,7 +16,7 @@ use mainstay_interop::{
     find_upstream_binary, free_ports, mainstay_binary,
 };
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{MemberPorts, TIMEOUT};
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -43,7 +43,7 @@ fn start_proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> Proxy
 }
 
 fn start_mainstay_proxy(endpoints: &str, flags: &[&str]) -> ProxyProcess {
-    start_proxy(&mainstay_binary("etcd"), endpoints, free_ports().0, flags)
+    start_proxy(&mainstay_binary("etcd"), endpoints, free_ports().client, flags)
 }
 
 /// Renews an existing lease. This is flaky through the upstream proxy, which drops a response that
@@ -56,11 +56,12 @@ const KEEP_ALIVE_COMMAND: &str = "lease keep-alive $LEASE --once";
 fn run_through_proxy(
     etcd: &Path,
     etcdctl: &Path,
-    ports: [(u16, u16); 2],
+    ports: [MemberPorts; 2],
     steps: &[EtcdctlStep],
     bypass_line: Option<&str>,
 ) -> Option<Vec<StepOutput>> {
-    let [member_ports, (proxy_port, _)] = ports;
+    let [member_ports, proxy_ports] = ports;
+    let proxy_port = proxy_ports.client;
     let mut session = EtcdctlSession::new(etcdctl, EtcdKind::Upstream, member_ports)?;
     let proxy = start_proxy(etcd, &format!("127.0.0.1:{}", session.port()), proxy_port, &[]);
     let endpoints: &'static str = proxy.address.clone().leak();
@@ -173,7 +174,7 @@ async fn put(client: &Client, key: &str) -> i64 {
 }
 
 async fn read_proxy_metric(proxy: &ProxyProcess, name: &str) -> u64 {
-    let options = patient::options();
+    let options = long_timeouts::options();
     let text = mainstay_client::http_get(&proxy.address, &options, "/proxy/metrics")
         .await
         .expect("the request succeeds");
@@ -187,8 +188,9 @@ async fn grpc_proxy_coalesces_watchers_and_resumes_after_member_restart() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
-    let client =
-        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let client = Client::connect(&proxy.address, &long_timeouts::options())
+        .await
+        .expect("the client connects");
 
     let mut watches = Vec::new();
     for _ in 0..3 {
@@ -241,8 +243,9 @@ async fn grpc_proxy_responds_to_pipelined_watch_requests_in_order() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
-    let client =
-        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let client = Client::connect(&proxy.address, &long_timeouts::options())
+        .await
+        .expect("the client connects");
     let mut watch = WatchStream::open(&client, "k").await;
 
     let create_request = RequestUnion::CreateRequest(pb::WatchCreateRequest {
@@ -273,10 +276,12 @@ async fn grpc_proxy_serves_slow_watcher_without_loss_or_blocking_others() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
-    let client =
-        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
-    let slow_client =
-        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let client = Client::connect(&proxy.address, &long_timeouts::options())
+        .await
+        .expect("the client connects");
+    let slow_client = Client::connect(&proxy.address, &long_timeouts::options())
+        .await
+        .expect("the client connects");
     let mut slow_watch = WatchStream::open(&slow_client, "k").await;
     let mut fast_watch = WatchStream::open(&client, "k").await;
 
@@ -320,8 +325,9 @@ async fn grpc_proxy_restores_5000_watchers_after_member_restart() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
-    let client =
-        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let client = Client::connect(&proxy.address, &long_timeouts::options())
+        .await
+        .expect("the client connects");
 
     let mut watch = WatchStream::open(&client, "0").await;
     for n in 1..WATCHER_COUNT {
@@ -369,9 +375,9 @@ async fn grpc_proxy_keeps_member_connection_during_client_flood() {
     let member = spec.run().expect("the Mainstay binary exists");
     let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
     let canceling_client =
-        Client::connect(&address, &patient::options()).await.expect("the client connects");
+        Client::connect(&address, &long_timeouts::options()).await.expect("the client connects");
     let renewing_client =
-        Client::connect(&address, &patient::options()).await.expect("the client connects");
+        Client::connect(&address, &long_timeouts::options()).await.expect("the client connects");
 
     // Cancel calls after increasing delays, to catch them in every state. The proxy is allowed to
     // close this client's own connection.
@@ -427,7 +433,8 @@ async fn grpc_proxy_keeps_connection_to_paused_member_when_calls_time_out() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.run().expect("the Mainstay binary exists");
     let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
-    let client = Client::connect(&address, &patient::options()).await.expect("the client connects");
+    let client =
+        Client::connect(&address, &long_timeouts::options()).await.expect("the client connects");
     put(&client, "k").await;
 
     mainstay_interop::signal::send(member.pid(), Signal::STOP);
@@ -446,8 +453,11 @@ async fn grpc_proxy_keeps_connection_to_paused_member_when_calls_time_out() {
     }
 
     mainstay_interop::signal::send(member.pid(), Signal::CONT);
-    put(&Client::connect(&address, &patient::options()).await.expect("the client connects"), "k")
-        .await;
+    put(
+        &Client::connect(&address, &long_timeouts::options()).await.expect("the client connects"),
+        "k",
+    )
+    .await;
     process.signal(Signal::TERM);
     let (_, log) = process.wait_for_exit();
     assert!(!log.contains("lost the connection to a member"), "{log}");
@@ -524,7 +534,9 @@ async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client(
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--limits=memory-bytes=64MiB"]);
     let connect = async || {
-        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects")
+        Client::connect(&proxy.address, &long_timeouts::options())
+            .await
+            .expect("the client connects")
     };
     let client = connect().await;
     let other_client = connect().await;
@@ -555,9 +567,10 @@ async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client(
     put(&other_client, "served").await;
     WatchStream::open(&other_client, "a").await;
 
-    let metrics = mainstay_client::http_get(&proxy.address, &patient::options(), "/proxy/metrics")
-        .await
-        .expect("the request succeeds");
+    let metrics =
+        mainstay_client::http_get(&proxy.address, &long_timeouts::options(), "/proxy/metrics")
+            .await
+            .expect("the request succeeds");
     assert!(metrics.contains("mainstay_refusals_total{reason=\"memory-bytes\"} 1\n"), "{metrics}");
 }
 
@@ -568,7 +581,7 @@ fn grpc_proxy_namespace_applies_to_locks_and_elections() {
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
     let spawn_etcdctl = |endpoint: &str, line: &str| {
-        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         InteractiveProcess::start(command.args(["--endpoints", endpoint]).args(line.split(' ')))
     };
 
@@ -593,7 +606,7 @@ async fn grpc_proxy_namespace_hides_other_keys() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
-    let options = patient::options();
+    let options = long_timeouts::options();
     let proxy_client =
         Client::connect(&proxy.address, &options).await.expect("the client connects");
     let direct_client =
@@ -664,8 +677,9 @@ async fn grpc_proxy_cache_is_not_shared_between_users() {
         .flag("--bcrypt-cost=4");
     let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
-    let anonymous_client =
-        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let anonymous_client = Client::connect(&proxy.address, &long_timeouts::options())
+        .await
+        .expect("the client connects");
     put(&anonymous_client, "a").await;
     set_up_users(&anonymous_client).await;
 
@@ -673,7 +687,7 @@ async fn grpc_proxy_cache_is_not_shared_between_users() {
         let user = user.to_owned();
         let password = "canary".to_owned();
         let login = Some(mainstay_client::ClientCredentials::Password { user, password });
-        ClientOptions { login, ..patient::options() }
+        ClientOptions { login, ..long_timeouts::options() }
     };
     let alice =
         Client::connect(&proxy.address, &options_for("alice")).await.expect("the client connects");
@@ -693,7 +707,8 @@ async fn grpc_proxy_cache_is_not_shared_between_users() {
     let error = anonymous_client.kv().range(range).await.expect_err("a login is required");
     assert_eq!(error.message(), "etcdserver: user name is empty");
 
-    let health = mainstay_client::http_get(&proxy.address, &patient::options(), "/health").await;
+    let health =
+        mainstay_client::http_get(&proxy.address, &long_timeouts::options(), "/health").await;
     assert_eq!(health.expect("the request succeeds"), r#"{"health":"true","reason":""}"#);
 }
 
@@ -705,7 +720,7 @@ async fn grpc_proxy_registers_in_member_list_until_shutdown() {
     let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
     let first_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
     let second_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
-    let client = Client::connect(&first_proxy.address, &patient::options())
+    let client = Client::connect(&first_proxy.address, &long_timeouts::options())
         .await
         .expect("the client connects");
 

@@ -17,7 +17,7 @@ use mainstay_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// A cluster with the users `root`, `app` and `other`, whose passwords are their names.
 struct InsightFixture {
@@ -175,7 +175,7 @@ impl InsightFixture {
 }
 
 fn etcdctl(cluster: &ProcessCluster, line: &str) -> Command {
-    let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+    let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
     command
         .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
         .args(line.split_whitespace());
@@ -184,7 +184,7 @@ fn etcdctl(cluster: &ProcessCluster, line: &str) -> Command {
 
 async fn connect(endpoint: &str, user: &str) -> Client {
     let login = Some(ClientCredentials::Password { user: user.into(), password: user.into() });
-    Client::connect(endpoint, &ClientOptions { login, ..patient::options() })
+    Client::connect(endpoint, &ClientOptions { login, ..long_timeouts::options() })
         .await
         .expect("the client connects")
 }

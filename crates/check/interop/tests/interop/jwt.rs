@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::disk_slow::current_thread_runtime;
-use crate::patient;
+use crate::long_timeouts;
 
 /// Sends a POST to the JSON gateway, with `token` unless it is empty. Returns the status and body.
 fn post(member: &StandaloneMember, token: &str, path: &str, body: &Value) -> (u16, Value) {
@@ -393,7 +393,7 @@ fn simple_token_auth_rejects_guesses_without_locking_user_out() {
 fn keep_alive_stream(member: &StandaloneMember, token: &str) -> impl FnMut() -> String + use<> {
     let options = ClientOptions {
         login: Some(ClientCredentials::Token(token.to_owned())),
-        ..patient::options()
+        ..long_timeouts::options()
     };
     let runtime = current_thread_runtime();
     let client = runtime

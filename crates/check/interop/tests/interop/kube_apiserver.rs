@@ -13,7 +13,7 @@ use mainstay_testing::{TIMEOUT, report_missing, until};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// A running kube-apiserver, which is killed on drop.
 pub(crate) struct KubeApiserver {
@@ -43,7 +43,7 @@ pub(crate) fn start(
         std::fs::write(directory.path().join(name), contents).expect("write the file");
     }
 
-    let port = free_ports().0;
+    let port = free_ports().client;
     let flags = format!(
         "--etcd-servers=http://{} --secure-port={port} --bind-address=127.0.0.1 \
          --advertise-address=10.0.0.1 --tls-cert-file=certificate --tls-private-key-file=key \
@@ -91,7 +91,7 @@ impl Drop for KubeApiserver {
 }
 
 fn list_registry_keys(member: &StandaloneMember) -> String {
-    let mut etcdctl = patient::etcdctl(mainstay_binary("etcdctl"));
+    let mut etcdctl = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
     let output = etcdctl
         .args(["--endpoints", &member.endpoint(), "get", "--prefix", "--keys-only", "/registry/"])
         .output();

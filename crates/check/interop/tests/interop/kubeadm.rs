@@ -10,12 +10,12 @@ use std::time::Instant;
 use mainstay_interop::{
     FakeKubelet, TestDirectory, free_ports, mainstay_binary, write_executable_script,
 };
-use mainstay_testing::{TIMEOUT, until};
+use mainstay_testing::{MemberPorts, TIMEOUT, until};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
 };
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// kubeadm's directory for etcd certificates, relative to the host's root.
 const PKI_DIR: &str = "etc/kubernetes/pki/etcd";
@@ -114,8 +114,8 @@ impl KubeadmNode {
             .expect("set the mode");
         write_certificates(&root.join(PKI_DIR), &["server", "peer", "healthcheck-client"]);
 
-        let (client_port, peer_port) = free_ports();
-        let (metrics_port, _) = free_ports();
+        let MemberPorts { client: client_port, peer: peer_port } = free_ports();
+        let metrics_port = free_ports().client;
         let client_url = format!("https://127.0.0.1:{client_port}");
         let manifest = include_str!("../../../../../deploy/kubeadm-etcd.yaml")
             .replace("https://127.0.0.1:2379,https://192.0.2.10:2379", &client_url)
@@ -134,7 +134,7 @@ impl KubeadmNode {
 
     /// Runs etcdctl once, with the node's client certificate.
     fn try_etcdctl(&self, args: &[&str]) -> Output {
-        run(patient::etcdctl(mainstay_binary("etcdctl"))
+        run(long_timeouts::etcdctl(mainstay_binary("etcdctl"))
             .args(["--endpoints", &self.client_url])
             .args(["--cacert", &self.pki_path("ca.crt")])
             .args(["--cert", &self.pki_path("healthcheck-client.crt")])
@@ -431,7 +431,7 @@ impl SystemdHost {
             .replace("/usr/bin/etcd", &mainstay_binary("etcd").display().to_string());
         fs::write(root.join(UNIT_PATH), unit).expect("write the unit");
 
-        let (client_port, peer_port) = free_ports();
+        let MemberPorts { client: client_port, peer: peer_port } = free_ports();
         let client_url = format!("http://127.0.0.1:{client_port}");
         let peer_url = format!("http://127.0.0.1:{peer_port}");
         let environment = format!(
@@ -473,7 +473,7 @@ impl SystemdHost {
 
     fn etcdctl(&self, args: &[&str]) -> String {
         run_ok(
-            patient::etcdctl(mainstay_binary("etcdctl"))
+            long_timeouts::etcdctl(mainstay_binary("etcdctl"))
                 .args(["--endpoints", &self.client_url])
                 .args(args),
         )

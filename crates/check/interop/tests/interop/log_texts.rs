@@ -54,7 +54,7 @@ fn log_messages_for_elections_alarms_and_slow_reads_match_upstream() {
     wait_for_log(&cluster, leader, "stepped down to follower since quorum is not active");
 
     let endpoint = cluster.nodes[leader].endpoint();
-    let mut command = crate::patient::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
+    let mut command = crate::long_timeouts::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
     command.args(["--endpoints", &endpoint, "get", "k"]);
     let _pending_read = mainstay_interop::InteractiveProcess::start(&mut command);
     wait_for_log(&cluster, leader, "waiting for ReadIndex response took too long, retrying");

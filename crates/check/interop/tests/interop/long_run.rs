@@ -17,7 +17,7 @@ use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, mainstay_binary};
 use mainstay_testing::until;
 use serde_json::Value;
 
-use crate::{kube_apiserver, patient};
+use crate::{kube_apiserver, long_timeouts};
 
 /// Number of samples per run, regardless of its duration.
 const SAMPLE_COUNT: u32 = 480;
@@ -124,7 +124,7 @@ fn sample_and_inject_faults(
 /// Verifies and restores the archive, and checks that the result has the same keys as the cluster.
 fn assert_archive_restores_all_keys(endpoint: &str, archive_url: &str, directory: &Path) {
     let etcdctl = |args: &[&str]| {
-        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         command.args(args).current_dir(directory).output().expect("etcdctl runs")
     };
     let get_all_keys = |endpoint: &str| -> Value {

@@ -61,9 +61,9 @@ mod stalls;
 mod supervisor;
 mod swap;
 mod third_party;
+mod three_member_cluster;
 mod tls;
 mod trial;
-mod trio;
 mod v2;
 
-use mainstay_interop::patient;
+use mainstay_interop::long_timeouts;

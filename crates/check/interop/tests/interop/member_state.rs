@@ -8,7 +8,7 @@ use mainstay_interop::StandaloneMember;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb;
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// Approximate number of older revisions at which all keys are read.
 const SAMPLED_REVISION_COUNT: i64 = 8;
@@ -104,7 +104,7 @@ impl fmt::Display for MemberState {
 }
 
 async fn connect(endpoint: &str) -> anyhow::Result<Client> {
-    Client::connect(endpoint, &patient::options()).await.map_err(anyhow::Error::from)
+    Client::connect(endpoint, &long_timeouts::options()).await.map_err(anyhow::Error::from)
 }
 
 /// Reads the state with many separate requests, so nothing may write to the member meanwhile.

@@ -7,7 +7,7 @@ use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::patient;
+use crate::long_timeouts;
 
 const MEMORY_LIMIT_MIB: u64 = 192;
 /// Number of 1 MiB puts. Their Raft entries alone would exceed the limit if they stayed in memory.
@@ -27,7 +27,7 @@ async fn member_stays_within_gomemlimit_during_large_puts_and_restart() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .env("GOMEMLIMIT", &format!("{MEMORY_LIMIT_MIB}MiB"));
     let member = spec.run().expect("the Mainstay binary exists");
-    let client = Client::connect(&member.endpoint(), &patient::options())
+    let client = Client::connect(&member.endpoint(), &long_timeouts::options())
         .await
         .expect("the client connects");
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, find_upstream_binary};
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// Metrics of 3.5.16 that Mainstay lacks, by prefix, with the reason.
 const UPSTREAM_ONLY_METRICS: &[(&str, &str)] = &[
@@ -85,7 +85,7 @@ fn collect_metrics(kind: EtcdKind) -> Option<MetricFamilies> {
         &["snapshot", "save", snapshot_arg],
         &["defrag"],
     ] {
-        let mut command = patient::etcdctl(&etcdctl);
+        let mut command = long_timeouts::etcdctl(&etcdctl);
         command.env("ETCDCTL_API", "3").arg("--endpoints").arg(member.endpoint()).args(args);
         let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
         let stderr = String::from_utf8_lossy(&output.stderr);

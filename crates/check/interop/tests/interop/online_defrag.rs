@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Instant;
 
+use crate::long_timeouts;
 use crate::member_state::read_state;
-use crate::patient;
 use anyhow::bail;
 use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
@@ -20,7 +20,7 @@ const KILL_COUNT: usize = 3;
 const TOLERATED_FREE_BYTES: u64 = 16 << 20;
 
 async fn connect(endpoint: &str) -> anyhow::Result<Client> {
-    Client::connect(endpoint, &patient::options()).await.map_err(anyhow::Error::from)
+    Client::connect(endpoint, &long_timeouts::options()).await.map_err(anyhow::Error::from)
 }
 
 fn put_request(n: usize) -> pb::PutRequest {

@@ -10,16 +10,16 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_client::Client;
-use mainstay_interop::patient::LONG_ELECTION_TIMEOUT_FLAG;
+use mainstay_interop::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG;
 use mainstay_interop::signal::{self, Signal};
 use mainstay_interop::{
     FakeKubelet, InteractiveProcess, TestDirectory, free_ports, mainstay_binary,
     write_executable_script,
 };
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::until;
+use mainstay_testing::{MemberPorts, until};
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// Per-step timeout for restores that are expected to time out. It must be long enough for the
 /// preceding steps to succeed, even on a busy machine.
@@ -60,7 +60,7 @@ struct ControlPlaneHost {
 
 impl ControlPlaneHost {
     /// Creates a host with the resources and manifests of all pods except etcd's.
-    fn new(directory: &Path, name: &str, ports: (u16, u16)) -> ControlPlaneHost {
+    fn new(directory: &Path, name: &str, ports: MemberPorts) -> ControlPlaneHost {
         let root = directory.join(name);
         for path in [MANIFESTS_DIR, "var/lib/etcd"] {
             fs::create_dir_all(root.join(path)).expect("the directory is created");
@@ -84,7 +84,7 @@ impl ControlPlaneHost {
 
         let kubelet = FakeKubelet::start(&root, &directory.join(format!("{name}.kubelet")));
         let crictl = kubelet.write_fake_crictl();
-        let (client_port, peer_port) = ports;
+        let MemberPorts { client: client_port, peer: peer_port } = ports;
         let host = ControlPlaneHost {
             name: name.to_owned(),
             client_port,
@@ -159,7 +159,7 @@ impl ControlPlaneHost {
     }
 
     fn etcdctl_command(&self) -> Command {
-        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         command.env("ETCDCTL_ENDPOINTS", self.client_url()).stdin(Stdio::null());
         command
     }
@@ -281,7 +281,7 @@ impl SequentialWriter {
     fn run(&self, endpoint: &str) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("the runtime starts").block_on(async {
-            let client = Client::connect(endpoint, &patient::options())
+            let client = Client::connect(endpoint, &long_timeouts::options())
                 .await
                 .expect("the member is listening");
             for n in 0u64.. {
@@ -486,7 +486,7 @@ fn cluster_backup_script_leaves_no_files_on_failure() {
         assert!(!backup_dir.exists());
     };
 
-    let unreachable_url = format!("http://127.0.0.1:{}", free_ports().0);
+    let unreachable_url = format!("http://127.0.0.1:{}", free_ports().client);
     let mut backup_command = host.script_command("cluster-backup.sh");
     let output = backup_command
         .args(["--endpoint", &unreachable_url])

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use mainstay_interop::{
     InteractiveProcess, TestDirectory, free_ports, mainstay_binary, unshare_command,
 };
-use mainstay_testing::{find_tool, until};
+use mainstay_testing::{MemberPorts, find_tool, until};
 
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
@@ -178,7 +178,7 @@ fn container_image_matches_deploy_manifests_and_serves_requests() {
     assert!(root.join("usr/local/bin/etcdutl").is_file() && root.join("tmp").is_dir());
     assert!(!root.join("lib").exists(), "the image has no libraries");
 
-    let (client_port, peer_port) = free_ports();
+    let MemberPorts { client: client_port, peer: peer_port } = free_ports();
     fs::write(root.join("etc/hosts"), "127.0.0.1 etcd.test\n").expect("the file is writable");
     let namespaced_command = || {
         let mut command = unshare_command(&["--user", "--map-root-user"])?;

@@ -2,7 +2,7 @@
 //! use the same ports, so that they derive the same member and cluster IDs.
 
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports};
-use mainstay_testing::http;
+use mainstay_testing::{MemberPorts, http};
 
 /// Method, path, additional headers, body.
 type TestRequest = (&'static str, &'static str, http::HttpHeaderPairs<'static>, &'static [u8]);
@@ -68,13 +68,13 @@ fn send_request(port: u16, request: &TestRequest, member_id: &str) -> TestRespon
     TestResponse { status: response.status, headers, body: response.text() }
 }
 
-fn collect_responses(kind: EtcdKind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {
+fn collect_responses(kind: EtcdKind, ports: MemberPorts) -> Option<Vec<TestResponse>> {
     let directory = TestDirectory::new("peer-face");
     let mut spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
     spec.ports = ports;
     let member = spec.run()?;
 
-    let (_, peer_port) = ports;
+    let peer_port = ports.peer;
     let member_list = send_request(peer_port, &REQUESTS[0], "").body;
     let (_, id_onwards) = member_list.split_once("\"id\":").expect("the list contains a member");
     let member_id: String = id_onwards.chars().take_while(char::is_ascii_digit).collect();

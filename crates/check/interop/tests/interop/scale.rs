@@ -14,10 +14,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::patient;
+use crate::long_timeouts;
 
 async fn connect(member: &StandaloneMember) -> Client {
-    Client::connect(&member.endpoint(), &patient::options()).await.expect("the member is listening")
+    Client::connect(&member.endpoint(), &long_timeouts::options())
+        .await
+        .expect("the member is listening")
 }
 
 /// Writes keys in batches. Values vary in length, and every third key is attached to `lease`.
@@ -389,7 +391,8 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
         let unread_responses = start_grpc_calls(&member.endpoint(), method, &request, 200).await;
         wait_for_blocked_calls(true).await;
 
-        let mut doctor_command = patient::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
+        let mut doctor_command =
+            long_timeouts::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
         let output = doctor_command
             .args(["doctor", "--endpoints", &member.endpoint()])
             .output()

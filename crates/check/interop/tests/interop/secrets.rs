@@ -13,7 +13,7 @@ use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, ma
 use mainstay_testing::{TIMEOUT, http};
 use serde_json::json;
 
-use crate::patient;
+use crate::long_timeouts;
 
 const ROOT_PASSWORD: &str = "canary-password-of-root-4f1d";
 const ALICE_PASSWORD: &str = "canary-password-of-alice-9b2e";
@@ -208,7 +208,7 @@ fn send_secrets_with_etcdctl(
         (&format!("--auth-jwt-token={FORGED_TOKEN}"), "get key"),
         (&format!("--auth-jwt-token={root_token}"), "get missing"),
     ] {
-        let output = patient::etcdctl(mainstay_binary("etcdctl"))
+        let output = long_timeouts::etcdctl(mainstay_binary("etcdctl"))
             .arg(format!("--endpoints={}", member.endpoint()))
             .arg(credentials_flag)
             .args(line.split(' '))

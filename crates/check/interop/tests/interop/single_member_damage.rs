@@ -199,7 +199,7 @@ fn check_recovery_outcome(spec: &LaunchSpec, expected: RecoveryOutcome) -> usize
 fn assert_startup_fails(spec: &LaunchSpec) {
     let mut command = spec.command().expect("Mainstay is built");
     let mut child = command.stderr(std::process::Stdio::null()).spawn().expect("etcd runs");
-    let client = http::TestHttpClient::tcp(&format!("127.0.0.1:{}", spec.ports.0), TIMEOUT);
+    let client = http::TestHttpClient::tcp(&format!("127.0.0.1:{}", spec.ports.client), TIMEOUT);
     let has_exited = until_some("an exit or a healthy member", || {
         if child.try_wait().expect("the child can be waited for").is_some() {
             return Some(true);

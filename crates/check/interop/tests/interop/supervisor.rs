@@ -9,10 +9,10 @@ use std::process::{Child, Command};
 use mainstay_interop::{
     TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
 };
-use mainstay_testing::{until, until_some};
+use mainstay_testing::{MemberPorts, until, until_some};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::patient;
+use crate::long_timeouts;
 
 struct SupervisedHosts {
     processes: [Option<Child>; 3],
@@ -29,7 +29,7 @@ impl SupervisedHosts {
         let password_file = directory.path().join("password");
         fs::write(&password_file, "secret\n").expect("the file is writable");
 
-        let (client_port, peer_port) = free_ports();
+        let MemberPorts { client: client_port, peer: peer_port } = free_ports();
         SupervisedHosts {
             processes: Default::default(),
             client_port,
@@ -130,7 +130,7 @@ impl SupervisedHosts {
     /// Retries an etcdctl command as root until it succeeds, and returns its output.
     fn run_etcdctl(&self, host: usize, line: &str) -> String {
         until_some(line, || {
-            let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+            let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
             command.args(["--user=root:secret", "--endpoints", &self.client_url(host)]);
             let output = command.args(line.split(' ')).output().expect("the command runs");
             output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())

@@ -16,7 +16,7 @@ use rcgen::{
     date_time_ymd,
 };
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// A self-signed CA that issues the test certificates.
 struct CertificateAuthority {
@@ -78,9 +78,9 @@ impl TlsMember {
         other_ca.issue(directory.path(), "stranger", 2096);
 
         let path_of = |name: &str| directory.path().join(name).display().to_string();
-        let (port, _) = free_ports();
+        let port = free_ports().client;
         let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-        let metrics_port = spec.ports.0;
+        let metrics_port = spec.ports.client;
         let mut spec = spec
             .flag(&format!("--listen-client-urls=https://127.0.0.1:{port}"))
             .flag(&format!("--advertise-client-urls=https://127.0.0.1:{port}"))
@@ -103,7 +103,7 @@ impl TlsMember {
 
     /// Builds an `etcdctl put a 1` command that uses the given CA and client certificate.
     fn put_command(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) -> Command {
-        let mut command = patient::etcdctl(etcdctl);
+        let mut command = long_timeouts::etcdctl(etcdctl);
         command
             .args(["put", "a", "1"])
             .arg(format!("--endpoints=https://127.0.0.1:{}", self.port))
@@ -165,7 +165,7 @@ fn etcdctl_binaries() -> Vec<PathBuf> {
 fn etcdctl_without_cacert_uses_system_trust_store() {
     let server = TlsMember::start(false);
     let run_get = |ca_file: &str, flags: &[&str]| {
-        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         command.env("SSL_CERT_FILE", server.directory.path().join(ca_file));
         command.env("SSL_CERT_DIR", server.directory.path().join("none"));
         command.arg(format!("--endpoints=https://127.0.0.1:{}", server.port));

@@ -16,11 +16,11 @@ use mainstay_interop::{
 use mainstay_testing::{until, until_some};
 use serde_json::Value;
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// Runs Mainstay's etcdctl, which must succeed, and returns its stdout.
 fn run_etcdctl(endpoint: &str, line: &str) -> String {
-    let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+    let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
     let output = command
         .args(["--endpoints", endpoint])
         .args(line.split(' '))
@@ -48,7 +48,7 @@ impl TrialProcess {
     fn command(directory: &TestDirectory, endpoint: &str, flags: &str) -> Command {
         let work_dir = directory.path().join("trial");
         fs::create_dir_all(&work_dir).expect("the directory is created");
-        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         command.args(["--endpoints", endpoint, "trial", "-w", "json", "--dir"]).arg(work_dir);
         command.args(flags.split(' ')).stdin(Stdio::null());
         command
@@ -127,7 +127,7 @@ fn etcdctl_trial_stays_in_sync_across_upstream_compaction_and_restart() {
     run_etcdctl(&endpoint, "auth enable");
 
     // The lock's lease is renewed only on upstream, and must not expire in the copy.
-    let mut lock_command = patient::etcdctl(mainstay_binary("etcdctl"));
+    let mut lock_command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
     let lock_holder = InteractiveProcess::start(lock_command.args([
         "--endpoints",
         &endpoint,

@@ -215,7 +215,7 @@ fn tls_port_closes_plaintext_connection() {
 fn single_port_serves_plaintext_and_tls() {
     let dir = create_temp_dir("both");
     let authority = TestCa::new();
-    let (port, _) = mainstay_testing::free_ports();
+    let port = mainstay_testing::free_ports().client;
     let server = FakeServer::start(ServerConfig {
         client_urls: vec![format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}")],
         client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),

@@ -267,7 +267,7 @@ impl TestListener {
     /// Binds a reserved port. Members keep dialing a peer after it has stopped, and must not reach
     /// another test's member at that address.
     pub(crate) fn bind() -> TestListener {
-        TestListener::bind_address(&format!("127.0.0.1:{}", free_ports().0))
+        TestListener::bind_address(&format!("127.0.0.1:{}", free_ports().client))
     }
 
     /// Binds `address`, retrying while connections to a previous listener still hold the port.
@@ -293,7 +293,7 @@ impl TestListener {
 
 /// Returns a URL that refuses connections. Its port is reserved for this test.
 pub(crate) fn refusing_url() -> String {
-    format!("http://127.0.0.1:{}", free_ports().0)
+    format!("http://127.0.0.1:{}", free_ports().client)
 }
 
 /// A thread that serves the `/raft` paths until dropped.

@@ -38,7 +38,7 @@ impl Drop for UpstreamMember {
 
 /// Returns a loopback address with a port reserved for this test.
 fn free_address() -> String {
-    format!("127.0.0.1:{}", mainstay_testing::free_ports().0)
+    format!("127.0.0.1:{}", mainstay_testing::free_ports().client)
 }
 
 impl UpstreamMember {

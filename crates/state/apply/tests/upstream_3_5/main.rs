@@ -59,7 +59,8 @@ impl UpstreamEtcd {
 
     /// Starts etcd. `name` distinguishes the data directories of different tests.
     fn start_with_flags(binary: &str, name: &str, extra_flags: &[&str]) -> UpstreamEtcd {
-        let (port, peer_port) = mainstay_testing::free_ports();
+        let mainstay_testing::MemberPorts { client: port, peer: peer_port } =
+            mainstay_testing::free_ports();
         let dir = mainstay_testing::temp_path(name);
         let client_url = format!("http://127.0.0.1:{port}");
         let peer_url = format!("http://127.0.0.1:{peer_port}");

@@ -479,7 +479,7 @@ fn standby_reports_conflict_if_it_follows_abandoned_timeline() {
     let mut cluster_standby = start_standby(&sim);
     cluster_standby.step().unwrap();
 
-    // A recovery drill briefly writes a second timeline, which a new standby starts to follow.
+    // A recovery drill briefly writes another timeline, which a new standby starts to follow.
     sim.add_cluster(Vec::new(), Vec::new(), 1);
     sim.run(3, SECOND);
     let mut drill_standby = start_standby(&sim);

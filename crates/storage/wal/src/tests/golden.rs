@@ -158,7 +158,8 @@ impl UpstreamMember {
     fn new(test_name: &str) -> Option<UpstreamMember> {
         let binary = find_upstream_binary(UpstreamBinary::Etcd)?;
         let data_dir = mainstay_testing::temp_path(test_name);
-        let (client_port, peer_port) = mainstay_testing::free_ports();
+        let mainstay_testing::MemberPorts { client: client_port, peer: peer_port } =
+            mainstay_testing::free_ports();
         Some(UpstreamMember { binary, data_dir, client_port, peer_port, process: None })
     }
 

@@ -11,7 +11,7 @@ use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 
 /// Returns addresses whose ports were free a moment ago.
 fn free_addresses(count: usize) -> Vec<String> {
-    (0..count).map(|_| format!("127.0.0.1:{}", mainstay_testing::free_ports().0)).collect()
+    (0..count).map(|_| format!("127.0.0.1:{}", mainstay_testing::free_ports().client)).collect()
 }
 
 fn cluster_flags(directory: &TestDir, index: usize, peers: &[String]) -> Vec<String> {

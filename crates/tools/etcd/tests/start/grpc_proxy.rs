@@ -35,7 +35,7 @@ fn grpc_proxy_uses_tls_on_both_sides_and_rejects_cert_with_common_name() {
     let member = Process::start(command);
     let endpoint = member.wait_for_client_url();
 
-    let (port, _) = mainstay_testing::free_ports();
+    let port = mainstay_testing::free_ports().client;
     let proxy_command = |cert_name: &str| {
         let mut command = etcd_command();
         command

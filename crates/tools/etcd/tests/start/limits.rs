@@ -32,7 +32,7 @@ fn header_bytes_limit_rejects_request_and_reports_it_in_log_and_metrics() {
 
 #[test]
 fn grpc_proxy_header_timeout_does_not_close_idle_http2_connection() {
-    let address = format!("127.0.0.1:{}", mainstay_testing::free_ports().0);
+    let address = format!("127.0.0.1:{}", mainstay_testing::free_ports().client);
     let mut command = etcd_command();
     command.args(["grpc-proxy", "start", "--endpoints=127.0.0.1:1", "--limits=header-seconds=1"]);
     command.arg(format!("--listen-addr={address}"));

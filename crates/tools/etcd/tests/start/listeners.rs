@@ -299,7 +299,7 @@ fn http_and_https_client_urls_can_share_port() {
     let directory = TestDir::new();
     let pki = TestPki::new(&directory);
     // Both URLs must specify the same port, so port 0 cannot be used.
-    let (port, _) = mainstay_testing::free_ports();
+    let port = mainstay_testing::free_ports().client;
     let http_url = format!("http://127.0.0.1:{port}");
     let https_url = format!("https://127.0.0.1:{port}");
     let mut command = etcd_command();

@@ -265,7 +265,8 @@ fn revoked_peer_is_disconnected_until_revocation_is_withdrawn() {
     });
     pki.write_crl("list.crl", &[]);
 
-    let (first_port, second_port) = mainstay_testing::free_ports();
+    let mainstay_testing::MemberPorts { client: first_port, peer: second_port } =
+        mainstay_testing::free_ports();
     let peers = [first_port, second_port].map(|port| format!("127.0.0.1:{port}"));
     let start_peer = |index: usize| {
         let cert_name = ["peer", "peer2"][index];

@@ -126,7 +126,7 @@ impl MemberClient {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
-        let client = Client::connect(&self.endpoint, &crate::patient::options())
+        let client = Client::connect(&self.endpoint, &crate::long_timeouts::options())
             .await
             .map_err(|e| anyhow!("no connection: {e}"))?;
         Ok(self.client.insert(client).clone())
@@ -364,7 +364,7 @@ async fn run_compactor(shared: Rc<SharedLoadState>) {
         {
             continue;
         }
-        let Ok(client) = Client::connect(&endpoint, &crate::patient::options()).await else {
+        let Ok(client) = Client::connect(&endpoint, &crate::long_timeouts::options()).await else {
             continue;
         };
 

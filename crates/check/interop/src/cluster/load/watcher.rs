@@ -26,7 +26,7 @@ type WatchChannels = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchRespons
 
 /// Watches all keys from `start_revision`. The stream stays open until the sender is dropped.
 async fn open_watch(endpoint: &str, start_revision: i64) -> anyhow::Result<WatchChannels> {
-    let options = crate::patient::options();
+    let options = crate::long_timeouts::options();
     let client = Client::connect(endpoint, &options).await?;
 
     let (request_sender, request_receiver) = mpsc::channel(1);

@@ -75,7 +75,7 @@ fn assert_alert(fixture: &ArchiveFixture, metrics: &str, expected: Option<&str>)
 
 /// Runs `etcdctl doctor`, and returns its finding about the archive, if any.
 fn diagnose_archive(member: &StandaloneMember) -> Option<String> {
-    let mut doctor = patient::etcdctl(mainstay_binary("etcdctl"));
+    let mut doctor = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
     doctor.args(["doctor", "-w", "json", "--endpoints", &member.endpoint()]);
     let output =
         parse_json(&String::from_utf8_lossy(&doctor.output().expect("etcdctl runs").stdout));

@@ -23,8 +23,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use mainstay_interop::{
-    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary,
-    patient,
+    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, long_timeouts,
+    mainstay_binary,
 };
 use mainstay_testing::{TIMEOUT, http, until};
 use serde_json::Value;
@@ -46,7 +46,7 @@ fn run_command(command: &mut Command, args: &str) -> Result<String, String> {
 
 fn try_etcdctl(endpoint: &str, args: &str) -> Result<String, String> {
     run_command(
-        patient::etcdctl(mainstay_binary("etcdctl")).arg(format!("--endpoints={endpoint}")),
+        long_timeouts::etcdctl(mainstay_binary("etcdctl")).arg(format!("--endpoints={endpoint}")),
         args,
     )
 }
@@ -245,7 +245,7 @@ impl ArchiveFixture {
 
 /// Returns the flags of `snapshot restore` for a member with these settings.
 fn restore_flags(spec: &LaunchSpec) -> String {
-    let peer_url = format!("http://127.0.0.1:{}", spec.ports.1);
+    let peer_url = format!("http://127.0.0.1:{}", spec.ports.peer);
     let data_dir = spec.data_dir.display();
     format!(
         "--name=m1 --data-dir={data_dir} --initial-cluster=m1={peer_url} --initial-advertise-peer-urls={peer_url}"

@@ -2,7 +2,7 @@
 
 use std::process::{Child, Stdio};
 
-use mainstay_testing::{free_ports, report_missing};
+use mainstay_testing::{MemberPorts, free_ports, report_missing};
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn start_seaweed(fixture: &ArchiveFixture) -> Option<(SeaweedServer, u16)> {
     ]);
     command.args(["-master.volumeSizeLimitMB=64", "-volume.max=100", "-volume.minFreeSpace=0"]);
     for service in ["master", "volume", "filer", "s3"] {
-        let (http_port, grpc_port) = free_ports();
+        let MemberPorts { client: http_port, peer: grpc_port } = free_ports();
         command.args([
             format!("-{service}.port={http_port}"),
             format!("-{service}.port.grpc={grpc_port}"),
@@ -82,7 +82,7 @@ fn s3_archive_reloads_credentials_and_uses_multipart_upload() {
         let mut random_value = vec![0; 1 << 20];
         aws_lc_rs::rand::fill(&mut random_value).unwrap();
         fs::write(fixture.path("value"), random_value).unwrap();
-        let mut etcdctl = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut etcdctl = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         run_command(
             etcdctl.stdin(fs::File::open(fixture.path("value")).unwrap()),
             &format!("--endpoints={endpoint} put key{n}"),

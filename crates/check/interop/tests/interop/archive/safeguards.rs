@@ -35,7 +35,7 @@ fn panic_in_optional_component_is_logged_and_component_retries() {
     }
 
     // The member serves clients while the components fail.
-    let endpoint = &format!("127.0.0.1:{}", spec.ports.0);
+    let endpoint = &format!("127.0.0.1:{}", spec.ports.client);
     run_etcdctl(endpoint, "put key value");
     assert!(try_etcdctl(endpoint, "du").unwrap_err().contains("insight has failed"));
     let read_metric = |name: &str| {
@@ -80,7 +80,7 @@ fn panic_in_object_store_or_kms_call_does_not_stop_member() {
             "{component}"
         );
         until("a put", || {
-            try_etcdctl(&format!("127.0.0.1:{}", spec.ports.0), "put key value").is_ok()
+            try_etcdctl(&format!("127.0.0.1:{}", spec.ports.client), "put key value").is_ok()
         });
     }
 }

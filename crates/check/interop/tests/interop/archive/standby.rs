@@ -21,7 +21,7 @@ fn spawn_and_wait_for_log(spec: &LaunchSpec, message: &str) -> InteractiveProces
 }
 
 fn client_endpoint(spec: &LaunchSpec) -> String {
-    format!("127.0.0.1:{}", spec.ports.0)
+    format!("127.0.0.1:{}", spec.ports.client)
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
     fixture.set_store_unreachable(false);
     let member = fixture.member_spec("m").run().unwrap();
     let endpoint = &member.endpoint();
-    let metrics_endpoint = format!("127.0.0.1:{}", free_ports().0);
+    let metrics_endpoint = format!("127.0.0.1:{}", free_ports().client);
     let spec = fixture
         .member_spec("standby")
         .flag("--archive-follow")
@@ -118,7 +118,7 @@ fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
     let expected_outputs =
         ["get  --prefix", "lease list"].map(|query| read_output_lines(endpoint, query));
     let old_hash = fetch_kv_hash(endpoint);
-    let old_peer_port = member.spec().ports.1;
+    let old_peer_port = member.spec().ports.peer;
     member.stop();
     let old_peer_listener = TcpListener::bind(("127.0.0.1", old_peer_port)).unwrap();
     old_peer_listener.set_nonblocking(true).unwrap();

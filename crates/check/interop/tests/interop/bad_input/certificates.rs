@@ -50,7 +50,7 @@ fn startup_error_names_unusable_certificate_or_key_file() {
         let mut spec = LaunchSpec::new(EtcdKind::Mainstay, &data_dir)
             .flag(&format!("--cert-file={}", cert.display()))
             .flag(&format!("--key-file={}", key.display()));
-        let client_url = format!("https://127.0.0.1:{}", spec.ports.0);
+        let client_url = format!("https://127.0.0.1:{}", spec.ports.client);
         spec = spec.flag(&format!("--listen-client-urls={client_url}"));
         spec = spec.flag(&format!("--advertise-client-urls={client_url}"));
         if let Some(ca) = ca {

@@ -9,9 +9,9 @@ use mainstay_bootstrap::bootstrap;
 use mainstay_config::{ConfigOutcome, ConfigSources, load};
 use mainstay_interop::{TestDirectory, UpstreamBinary, find_upstream_binary, free_ports};
 use mainstay_member_runtime::Bootstrap;
-use mainstay_testing::{TIMEOUT, http};
+use mainstay_testing::{MemberPorts, TIMEOUT, http};
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// An upstream etcd process, which may already have exited. It is killed on drop.
 pub(crate) struct UpstreamEtcd {
@@ -25,7 +25,7 @@ pub(crate) struct UpstreamEtcd {
 impl UpstreamEtcd {
     /// Starts a member on free ports. Returns `None` if upstream etcd is not installed.
     pub(crate) fn start(name: &str, flags: &[String]) -> Option<UpstreamEtcd> {
-        let (client_port, peer_port) = free_ports();
+        let MemberPorts { client: client_port, peer: peer_port } = free_ports();
         UpstreamEtcd::start_on_ports(name, client_port, peer_port, flags)
     }
 
@@ -112,7 +112,7 @@ impl UpstreamEtcd {
     /// Runs upstream etcdctl against this member, and returns its output.
     pub(crate) fn run_etcdctl(&self, args: &str) -> Option<String> {
         let endpoint = format!("--endpoints=127.0.0.1:{}", self.client_port);
-        let mut command = patient::etcdctl(find_upstream_binary(UpstreamBinary::Etcdctl)?);
+        let mut command = long_timeouts::etcdctl(find_upstream_binary(UpstreamBinary::Etcdctl)?);
         command.env("ETCDCTL_API", "3").arg(endpoint).args(args.split(' '));
         let output = command.output().expect("the process runs");
         assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));

@@ -7,6 +7,7 @@ use etcd::{UpstreamEtcd, bootstrap_mainstay, split_flags};
 use mainstay_interop::free_ports;
 use mainstay_member_runtime::Bootstrap;
 use mainstay_membership::cluster_id;
+use mainstay_testing::MemberPorts;
 use mainstay_types::MemberId;
 
 /// Bootstraps with flags that must fail. Returns Mainstay's error and upstream's error.
@@ -55,7 +56,7 @@ fn invalid_initial_cluster_errors_match_upstream() {
 /// Until the member has been added correctly, joining must fail with upstream's errors.
 #[test]
 fn bootstrap_joins_upstream_cluster_only_after_member_add() {
-    let (client_port, peer_port) = free_ports();
+    let MemberPorts { client: client_port, peer: peer_port } = free_ports();
     let initial_cluster = format!("--initial-cluster=m0=http://127.0.0.1:{peer_port}");
     let Some(first_member) =
         UpstreamEtcd::start_on_ports("m0", client_port, peer_port, &split_flags(&initial_cluster))
@@ -113,8 +114,8 @@ fn bootstrap_joins_upstream_cluster_only_after_member_add() {
 
 #[test]
 fn bootstrap_rejects_already_bootstrapped_member_without_data() {
-    let (m1_client_port, m1_peer_port) = free_ports();
-    let (m2_client_port, m2_peer_port) = free_ports();
+    let MemberPorts { client: m1_client_port, peer: m1_peer_port } = free_ports();
+    let MemberPorts { client: m2_client_port, peer: m2_peer_port } = free_ports();
     let initial_cluster = format!(
         "--initial-cluster=m1=http://127.0.0.1:{m1_peer_port},m2=http://127.0.0.1:{m2_peer_port}"
     );
@@ -145,7 +146,7 @@ fn initial_member_ids(bootstrap: &Bootstrap) -> Vec<MemberId> {
 }
 
 fn start_discovery_service(extra_args: &str) -> Option<UpstreamEtcd> {
-    let (client_port, peer_port) = free_ports();
+    let MemberPorts { client: client_port, peer: peer_port } = free_ports();
     let args = format!("--initial-cluster=m1=http://127.0.0.1:{peer_port} {extra_args}");
     let service = UpstreamEtcd::start_on_ports("m1", client_port, peer_port, &split_flags(&args))?;
     Some(service.wait_ready())

@@ -17,7 +17,7 @@ struct Browser {
 
 impl Browser {
     fn start(profile_dir: &std::path::Path) -> Option<Browser> {
-        let port = free_ports().0;
+        let port = free_ports().client;
         let chromedriver = InteractiveProcess::start(
             Command::new(find_tool("chromedriver")?).arg(format!("--port={port}")),
         );

@@ -93,7 +93,7 @@ fn sampled_rpc_exports_spans_under_caller_trace() {
 
     // Only the second trace has the "sampled" flag.
     collector.runtime.block_on(async {
-        let client = Client::connect(&member.endpoint(), &patient::options())
+        let client = Client::connect(&member.endpoint(), &long_timeouts::options())
             .await
             .expect("the client connects");
         for (trace_id, flags) in [(1, "00"), (2, "01")] {
@@ -221,7 +221,7 @@ fn member_exports_all_metrics_used_by_alerts_and_dashboard() {
         .flag("--peer-auto-tls");
     let member = spec.run().expect("the Mainstay binary exists");
 
-    let put_output = patient::etcdctl(mainstay_binary("etcdctl"))
+    let put_output = long_timeouts::etcdctl(mainstay_binary("etcdctl"))
         .args(["--endpoints", &member.endpoint(), "put", "k", "v"])
         .output();
     assert!(put_output.expect("etcdctl runs").status.success());

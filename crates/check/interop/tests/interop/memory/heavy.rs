@@ -13,7 +13,7 @@ use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use tokio::task::JoinSet;
 
-use crate::patient;
+use crate::long_timeouts;
 use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
 const MEMORY_LIMIT_MIB: u64 = 256;
@@ -81,7 +81,7 @@ fn watch_all_request() -> pb::WatchRequest {
 }
 
 async fn connect(endpoint: &str) -> Client {
-    Client::connect(endpoint, &patient::options()).await.expect("the client connects")
+    Client::connect(endpoint, &long_timeouts::options()).await.expect("the client connects")
 }
 
 /// Sends a POST to the JSON gateway, and returns the length of the response body.

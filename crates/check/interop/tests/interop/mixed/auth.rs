@@ -84,7 +84,7 @@ fn auth_works_in_mixed_cluster_with_mainstay_as_follower_or_leader() {
         &[Implementation::Upstream, Implementation::Upstream, Implementation::Mainstay],
     );
     // A stall of the test machine must not trigger an election.
-    let spec = spec.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let spec = spec.flag("--bcrypt-cost=4").flag(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = spec.mainstay_flag("--unsafe-old-members-with-auth").start() else {
         return;
     };
@@ -176,7 +176,7 @@ fn mainstay_rejects_incompatible_upstream_peers_when_auth_is_enabled() {
         "auth-old",
         &[Implementation::Upstream, Implementation::Upstream, Implementation::Mainstay],
     );
-    let spec = spec.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let spec = spec.flag("--bcrypt-cost=4").flag(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = spec.start() else { return };
 
     // A Mainstay leader could disconnect from the upstream members before they learn that

@@ -170,7 +170,7 @@ fn peer_listener_rejects_garbage_and_forged_messages_with_bounded_memory() {
     ];
     // A stall of the test machine must not change the term.
     let spec = ClusterSpec::new("hostile", &implementations)
-        .flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
+        .flag(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = spec.start() else { return };
     let load = ClusterLoad::start(12, &mut cluster, false);
     load.wait_for_writes(&mut cluster, 50);

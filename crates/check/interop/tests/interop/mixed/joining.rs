@@ -4,7 +4,7 @@
 use mainstay_interop::cluster::{
     ClusterLoad, ClusterSpec, Implementation, ProcessCluster, UpstreamVersion,
 };
-use mainstay_interop::{UpstreamBinary, find_upstream_binary, mainstay_binary, patient};
+use mainstay_interop::{UpstreamBinary, find_upstream_binary, long_timeouts, mainstay_binary};
 use mainstay_testing::gate_or_soak;
 
 /// Adds `new_member` as a learner with the etcdctl of the cluster's implementation, and records its
@@ -19,7 +19,7 @@ fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, new_member: usize) {
 
     // Both implementations reject new members for a few seconds after the peers have connected.
     let stdout = cluster.eventually("the learner is added", |cluster| {
-        let output = patient::etcdctl(&etcdctl)
+        let output = long_timeouts::etcdctl(&etcdctl)
             .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
             .args(["member", "add", &cluster.nodes[new_member].name, "--learner"])
             .arg(format!("--peer-urls={}", cluster.nodes[new_member].peer_url()))
@@ -36,8 +36,8 @@ fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, new_member: usize) {
 }
 
 fn check_other_implementation_joins(name: &'static str, implementation: Implementation) {
-    let spec =
-        ClusterSpec::new(name, &[implementation; 3]).flag(patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let spec = ClusterSpec::new(name, &[implementation; 3])
+        .flag(long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = spec.with_short_logs().start() else { return };
     if implementation.other().binary().is_none() {
         return;
@@ -100,15 +100,15 @@ fn upstream_joins_mainstay_cluster_via_snapshot_and_becomes_leader() {
 fn member_update_preserves_learner_flag_in_mixed_cluster() {
     let implementations =
         [Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay];
-    let spec =
-        ClusterSpec::new("update", &implementations).flag(patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let spec = ClusterSpec::new("update", &implementations)
+        .flag(long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = spec.start() else { return };
     let new_member = cluster.new_node(Implementation::Mainstay);
     add_learner_with_etcdctl(&mut cluster, new_member);
 
     let id = format!("{:x}", cluster.nodes[new_member].id);
     let url = "http://127.0.0.1:9".to_owned();
-    let output = patient::etcdctl(mainstay_binary("etcdctl"))
+    let output = long_timeouts::etcdctl(mainstay_binary("etcdctl"))
         .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
         .args(["member", "update", &id, &format!("--peer-urls={url}")])
         .output()

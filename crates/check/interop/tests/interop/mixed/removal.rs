@@ -224,7 +224,7 @@ fn query_hash_and_member_count(endpoint: &str, revision: i64) -> (u32, usize) {
     use mainstay_proto::etcdserverpb as pb;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let query = async {
-        let client = Client::connect(endpoint, &crate::patient::options())
+        let client = Client::connect(endpoint, &crate::long_timeouts::options())
             .await
             .expect("the member is listening");
         let hash_response = client.maintenance().hash_kv(pb::HashKvRequest { revision }).await;

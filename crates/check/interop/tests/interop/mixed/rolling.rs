@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation, scenarios};
-use mainstay_interop::{TestDirectory, mainstay_binary, patient};
+use mainstay_interop::{TestDirectory, long_timeouts, mainstay_binary};
 use mainstay_testing::{gate_or_soak, until};
 
 /// The commit or tag from which a rolling upgrade must work. Updated with each release.
@@ -50,7 +50,7 @@ fn rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
     eprintln!("{}", load.finish(&mut cluster).expect("the history is consistent").summary_line());
     let revision = cluster.check_equal_hashes().to_string();
     until("the archive restores the last revision", || {
-        let mut export_command = patient::etcdctl(mainstay_binary("etcdctl"));
+        let mut export_command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         export_command.args(["archive", "export", &url, "--to-revision", &revision]);
         export_command
             .arg(directory.path().join("last.db"))

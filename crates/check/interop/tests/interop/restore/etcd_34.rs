@@ -17,7 +17,7 @@ fn restore_accepts_etcd_3_4_snapshot() {
 
     let directory = TestDirectory::new("restore-34");
     let ports = free_ports();
-    let endpoint_flag = format!("--endpoints=127.0.0.1:{}", ports.0);
+    let endpoint_flag = format!("--endpoints=127.0.0.1:{}", ports.client);
     let snapshot_file = directory.path().join("s.db");
     {
         let _member =

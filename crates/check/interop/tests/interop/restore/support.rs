@@ -10,10 +10,11 @@ use mainstay_interop::{
     DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary,
     find_upstream_binary, mainstay_binary,
 };
+use mainstay_testing::MemberPorts;
 pub(crate) use mainstay_testing::TIMEOUT;
 
+use crate::long_timeouts;
 use crate::member_state::{MemberState, read_state};
-use crate::patient;
 
 /// Exit code and captured output of a finished command.
 #[derive(Clone, Debug)]
@@ -35,7 +36,8 @@ impl CommandOutput {
 pub(crate) fn run(program: &Path, args: &[&str]) -> CommandOutput {
     // Only etcdctl accepts `--endpoints`, and it needs longer timeouts on a busy machine.
     let is_etcdctl = args.iter().any(|arg| arg.starts_with("--endpoints"));
-    let mut command = if is_etcdctl { patient::etcdctl(program) } else { Command::new(program) };
+    let mut command =
+        if is_etcdctl { long_timeouts::etcdctl(program) } else { Command::new(program) };
     let result = command.args(args).env("ETCDCTL_API", "3").output();
     let output = result.unwrap_or_else(|error| panic!("{}: {error}", program.display()));
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -55,7 +57,7 @@ pub(crate) fn run_ok(program: &Path, args: &[&str]) -> CommandOutput {
 
 /// Returns the arguments that restore `file` as the single member described by `spec`.
 pub(crate) fn restore_args(file: &Path, spec: &LaunchSpec) -> Vec<String> {
-    let peer_url = format!("http://127.0.0.1:{}", spec.ports.1);
+    let peer_url = format!("http://127.0.0.1:{}", spec.ports.peer);
     vec![
         "snapshot".to_owned(),
         "restore".to_owned(),
@@ -197,12 +199,12 @@ impl MemberProcess {
         etcd: &Path,
         dir: &Path,
         name: &str,
-        ports: (u16, u16),
+        ports: MemberPorts,
         initial_cluster: &str,
         flags: &[&str],
     ) -> MemberProcess {
-        let client_url = format!("http://127.0.0.1:{}", ports.0);
-        let peer_url = format!("http://127.0.0.1:{}", ports.1);
+        let client_url = format!("http://127.0.0.1:{}", ports.client);
+        let peer_url = format!("http://127.0.0.1:{}", ports.peer);
         let log = dir.with_extension("log");
 
         let child = Command::new(etcd)
@@ -220,17 +222,17 @@ impl MemberProcess {
             .stderr(File::create(&log).expect("the file is writable"))
             .spawn();
         let child = child.unwrap_or_else(|error| panic!("{}: {error}", etcd.display()));
-        MemberProcess { child, endpoint: format!("127.0.0.1:{}", ports.0), log }
+        MemberProcess { child, endpoint: format!("127.0.0.1:{}", ports.client), log }
     }
 
     /// Starts a single-member cluster, and waits until it accepts writes.
     pub(crate) fn start_single(
         etcd: &Path,
         dir: &Path,
-        ports: (u16, u16),
+        ports: MemberPorts,
         flags: &[&str],
     ) -> MemberProcess {
-        let initial_cluster = format!("m1=http://127.0.0.1:{}", ports.1);
+        let initial_cluster = format!("m1=http://127.0.0.1:{}", ports.peer);
         let mut member = MemberProcess::start(etcd, dir, "m1", ports, &initial_cluster, flags);
         member.wait_healthy();
         member

@@ -6,6 +6,7 @@ use std::time::Instant;
 use mainstay_interop::{
     EtcdKind, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
 };
+use mainstay_testing::MemberPorts;
 
 use crate::restore::files::assert_same_contents;
 use crate::restore::support::{MemberProcess, TIMEOUT, run, run_ok, save_snapshot};
@@ -14,7 +15,7 @@ use crate::restore::support::{MemberProcess, TIMEOUT, run, run_ok, save_snapshot
 /// directories, identified by a `tool_label`.
 struct RestoredCluster {
     directory: TestDirectory,
-    ports: Vec<(u16, u16)>,
+    ports: Vec<MemberPorts>,
 }
 
 impl RestoredCluster {
@@ -24,7 +25,7 @@ impl RestoredCluster {
     }
 
     fn peer_url(&self, member: usize) -> String {
-        format!("http://127.0.0.1:{}", self.ports[member].1)
+        format!("http://127.0.0.1:{}", self.ports[member].peer)
     }
 
     fn initial_cluster(&self) -> String {
@@ -60,7 +61,7 @@ impl RestoredCluster {
     /// Starts all three members, which must form a cluster, have every key, and accept writes.
     fn start_and_verify_cluster(&self, etcd: &Path, tool_label: &str, revision: i64) {
         // A stall of the test machine must not trigger an election, which would fail the put.
-        let flags = [crate::patient::LONG_ELECTION_TIMEOUT_FLAG];
+        let flags = [crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG];
         let members: Vec<MemberProcess> = (0..3)
             .map(|member| {
                 let data_dir = self.data_dir(tool_label, member);
@@ -77,7 +78,7 @@ impl RestoredCluster {
             .collect();
 
         let endpoints: Vec<String> =
-            (0..3).map(|member| format!("127.0.0.1:{}", self.ports[member].0)).collect();
+            (0..3).map(|member| format!("127.0.0.1:{}", self.ports[member].client)).collect();
         let endpoints_flag = format!("--endpoints={}", endpoints.join(","));
         let etcdctl = mainstay_binary("etcdctl");
         let deadline = Instant::now() + TIMEOUT;

@@ -54,7 +54,7 @@ fn check_restore_for_each_target(
     for (index, (etcd, target_version)) in targets.iter().enumerate() {
         let ports = free_ports();
         let dir = directory.path().join(format!("restored-{index}"));
-        let peer_url = format!("http://127.0.0.1:{}", ports.1);
+        let peer_url = format!("http://127.0.0.1:{}", ports.peer);
 
         let mut args = vec!["snapshot".to_owned(), "restore".to_owned()];
         args.push(file.display().to_string());

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mainstay_client::{Client, ClientCredentials, ClientOptions};
-use mainstay_interop::patient;
+use mainstay_interop::long_timeouts;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::event::EventType;
 use mainstay_testing::TIMEOUT;
@@ -104,7 +104,7 @@ impl WorkloadClients {
         };
         WorkloadClients {
             shared: Arc::new(shared),
-            options: ClientOptions { login, ..patient::options() },
+            options: ClientOptions { login, ..long_timeouts::options() },
             tasks: BTreeMap::new(),
             runtime: runtime_builder
                 .worker_threads(1)

@@ -11,7 +11,7 @@ use std::thread;
 use mainstay_client::Client;
 use mainstay_interop::signal::{self, Signal};
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary, patient,
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, long_timeouts, mainstay_binary,
 };
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
@@ -33,7 +33,7 @@ fn read_metric(member: &StandaloneMember, name: &str) -> u64 {
 fn put_many(member: &StandaloneMember, count: usize, value_bytes: usize) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("the runtime starts").block_on(async {
-        let client = Client::connect(&member.endpoint(), &patient::options()).await;
+        let client = Client::connect(&member.endpoint(), &long_timeouts::options()).await;
         let mut kv = client.expect("the member is listening").kv();
         for _ in 0..count {
             let value = vec![b'v'; value_bytes].into();

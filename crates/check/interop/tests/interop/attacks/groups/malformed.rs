@@ -93,7 +93,7 @@ pub(crate) fn exceed_request_limits(kind: EtcdKind) -> Vulnerabilities {
 /// Sends random data to the peer endpoints, with a wrong and with the correct cluster id.
 pub(crate) fn send_garbage_to_peer_port(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::without_auth(kind, "nonsense", &[]);
-    let endpoint = format!("127.0.0.1:{}", target.member.spec().ports.1);
+    let endpoint = format!("127.0.0.1:{}", target.member.spec().ports.peer);
     let members = target.member.http_get("/v3/cluster/member/list").unwrap_or_default();
     drop(members);
 

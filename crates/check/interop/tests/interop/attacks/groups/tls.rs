@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports};
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{MemberPorts, TIMEOUT};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
@@ -142,9 +142,9 @@ impl TlsTarget {
         );
         ca.write_crl(&directory.path().join("crl"));
 
-        let (port, extra_port) = free_ports();
+        let MemberPorts { client: port, peer: extra_port } = free_ports();
         let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
-        let metrics_port = spec.ports.0;
+        let metrics_port = spec.ports.client;
         let path = |name: &str| directory.path().join(name).display().to_string();
         let mut flags = vec![
             format!("--listen-client-urls=https://127.0.0.1:{port}"),
@@ -401,7 +401,7 @@ pub(crate) fn mix_plaintext_and_tls(kind: EtcdKind) -> Vulnerabilities {
     // An HTTP/2 server starts with a SETTINGS frame.
     report_if(&mut findings, response.get(3) == Some(&4), || "HTTP/2 in plain text".to_owned());
 
-    let plain_port = target.member.spec().ports.0;
+    let plain_port = target.member.spec().ports.client;
     let accepts_tls = target.tls_client(Some("client")).is_accepted(plain_port);
     report_if(&mut findings, accepts_tls, || "TLS on a plain port".to_owned());
 

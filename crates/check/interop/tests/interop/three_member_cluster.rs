@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use mainstay_interop::{
     EtcdKind, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
 };
-use mainstay_testing::TIMEOUT;
+use mainstay_testing::{MemberPorts, TIMEOUT};
 
-use crate::patient;
+use crate::long_timeouts;
 
 /// Client and peer ports of the first three members, and of one that may join.
-pub(crate) type ClusterPorts = [(u16, u16); 4];
+pub(crate) type ClusterPorts = [MemberPorts; 4];
 
 /// Returns ports that were free a moment ago.
 pub(crate) fn free_cluster_ports() -> ClusterPorts {
@@ -67,7 +67,7 @@ impl ThreeMemberCluster {
             .arg(format!("--listen-peer-urls={peer_url}"))
             .arg(format!("--initial-advertise-peer-urls={peer_url}"))
             // Tests rely on a stable leader, even if the test machine stalls.
-            .arg(crate::patient::LONG_ELECTION_TIMEOUT_FLAG)
+            .arg(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG)
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -95,7 +95,7 @@ impl ThreeMemberCluster {
 
     /// Returns the client address of member `member` as `host:port`.
     pub(crate) fn endpoint(&self, member: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[member].0)
+        format!("127.0.0.1:{}", self.ports[member].client)
     }
 
     /// Returns the endpoints of the first three members.
@@ -109,7 +109,7 @@ impl ThreeMemberCluster {
 
     /// Returns the peer URL of member `member`.
     pub(crate) fn peer_url(&self, member: usize) -> String {
-        format!("http://127.0.0.1:{}", self.ports[member].1)
+        format!("http://127.0.0.1:{}", self.ports[member].peer)
     }
 
     fn wait_healthy(&self, member: usize) {
@@ -162,7 +162,7 @@ pub(crate) fn run_etcdctl_line(etcdctl: &Path, line: &str) -> CommandOutput {
 
 /// Builds an etcdctl command from the space-separated arguments in `line`.
 pub(crate) fn build_etcdctl_command(etcdctl: &Path, line: &str) -> Command {
-    let mut command = patient::etcdctl(etcdctl);
+    let mut command = long_timeouts::etcdctl(etcdctl);
     command
         .args(line.split(' ').filter(|word| !word.is_empty()))
         .env("ETCDCTL_API", "3")
