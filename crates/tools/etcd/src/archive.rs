@@ -1,5 +1,9 @@
 //! Integrates the archive into the process lifecycle: restoring from it before the member boots,
 //! writing it while the member serves, and flushing it at shutdown.
+//!
+//! The archive is a continuous backup. It consists of *timelines*, each of which is one unbroken
+//! history of a cluster: full copies of the database (*base snapshots*), and the Raft entries
+//! that follow them. A *replay* rebuilds a database by applying those entries to a base snapshot.
 
 mod failures;
 mod number_file;
@@ -25,7 +29,7 @@ use tokio::runtime::Runtime;
 use threads::ArchiveThreads;
 
 /// How long a new member waits for its first base snapshot before it accepts clients.
-const FIRST_BASE_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_BASE_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The archive configured by `--archive-url`, and the threads that write it.
 pub(crate) struct ArchiveService {
@@ -47,16 +51,20 @@ impl ArchiveService {
         clock: Arc<dyn Clock>,
     ) -> anyhow::Result<Option<ArchiveService>> {
         let location_file = options.layout().archive_location();
-        let files =
+        let member_files =
             Some(MemberFiles { data_dir: config.data_dir.clone(), marker_file: location_file });
         let Some(config) = config.archive.clone() else { return Ok(None) };
 
-        let keys = Arc::new(EncryptionKeys::new(config.keys.as_deref()));
-        let archive =
-            mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, files)
-                .map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?
-                .with_request_size_limit(options.max_request_bytes)
-                .with_events(options.events.clone());
+        let encryption_keys = Arc::new(EncryptionKeys::new(config.keys.as_deref()));
+        let archive = mainstay_archive_store::open(
+            &config.url,
+            config.config.as_deref(),
+            encryption_keys,
+            member_files,
+        )
+        .map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?
+        .with_request_size_limit(options.max_request_bytes)
+        .with_events(options.events.clone());
 
         if config.keys.is_none() && !config.url.starts_with("file:") {
             tracing::warn!(url = %config.url, "the archive is not encrypted: set --archive-keys");
@@ -75,11 +83,12 @@ impl ArchiveService {
             return Ok(false);
         }
 
-        // A crash during a restore can leave a WAL in `--wal-dir` without its database.
+        // A WAL normally means that the member exists. The exception is an interrupted restore,
+        // which can leave a WAL in `--wal-dir` without its database.
         if mainstay_wal::exists(&OsDisk, &options.wal_path())? && !restore::is_interrupted(config) {
-            // If the database was lost, the replayed file may be the only remaining copy.
+            // Keep the replay's files if the database is missing: they may be the only copy left.
             if options.db_path().exists() {
-                restore::remove_replay(config);
+                restore::remove_replay_files(config);
             }
             return Ok(false);
         }
@@ -133,7 +142,7 @@ impl ArchiveService {
     pub(crate) async fn start(
         &mut self,
         handle: &MemberHandle,
-        is_new: bool,
+        is_new_member: bool,
     ) -> anyhow::Result<()> {
         let threads = ArchiveThreads::start(&self.archive, &self.config, handle, self.is_restored)
             .context("failed to start the archive threads")?;
@@ -141,9 +150,9 @@ impl ArchiveService {
 
         // Nothing can be restored until the first base snapshot exists. A restored member may
         // depend on the archive again at its next startup, so it waits without a timeout.
-        if self.is_restored || is_new {
-            let timeout = if self.is_restored { None } else { Some(FIRST_BASE_TIMEOUT) };
-            threads.wait_for_first_base(timeout).await;
+        if self.is_restored || is_new_member {
+            let timeout = if self.is_restored { None } else { Some(FIRST_BASE_SNAPSHOT_TIMEOUT) };
+            threads.wait_for_first_base_snapshot(timeout).await;
         }
         Ok(())
     }

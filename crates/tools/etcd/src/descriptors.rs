@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use mainstay_env_os::{count_open_descriptors, descriptor_limit};
 use mainstay_types::limits::RESERVED_FDS;
 
-/// Minimum time between two counts. Upstream counts every ten minutes and misses short peaks.
+/// Minimum time between two counts of the open file descriptors. Upstream etcd counts them only
+/// every ten minutes, and therefore misses short peaks.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a count, as a multiple of its duration. Counting is slow on old kernels, where
-/// it requires listing every descriptor.
+/// After counting the descriptors, the monitor sleeps this many times as long as the count took.
+/// This limits CPU usage on old kernels, where counting requires listing every descriptor.
 const PAUSE_FACTOR: u32 = 1_000;
 /// Caps the pause, in case a count was slow only because the thread was descheduled.
 const PAUSE_MAX: Duration = Duration::from_secs(20);

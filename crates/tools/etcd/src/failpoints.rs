@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use mainstay_failpoints::{self as failpoints, FailPointError};
 
-/// Maximum number of bytes read from a request body. Failpoint terms are short.
+/// Maximum number of bytes read from a request body. A body holds only gofail *terms*, which are
+/// short actions such as `sleep(100)`.
 const BODY_BYTES_MAX: u64 = 64 * 1024;
 /// Read timeout for each connection.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,9 +42,9 @@ fn serve_connection(mut socket: TcpStream) -> io::Result<()> {
 
     let mut line = String::new();
     reader.read_line(&mut line)?;
-    let mut parts = line.split(' ');
-    let method = parts.next().unwrap_or("").to_owned();
-    let target = parts.next().unwrap_or("").to_owned();
+    let mut request_line_fields = line.split(' ');
+    let method = request_line_fields.next().unwrap_or("").to_owned();
+    let target = request_line_fields.next().unwrap_or("").to_owned();
 
     let mut content_length = 0;
     loop {

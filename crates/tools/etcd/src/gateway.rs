@@ -57,7 +57,7 @@ pub(crate) fn run(args: &GatewayArgs, raw_args: &[OsString]) -> ExitCode {
 async fn serve_until_signal(args: &GatewayArgs) -> anyhow::Result<i32> {
     let targets = find_targets(args).await?;
     let address = args.listen_addr.as_str();
-    check_no_loop(address, &targets).await?;
+    check_no_forwarding_loop(address, &targets).await?;
     let listener = listen(address).map_err(|error| anyhow!("--listen-addr: {address}: {error}"))?;
 
     descriptors::start_monitor()?;
@@ -88,7 +88,7 @@ pub(crate) fn listen(address: &str) -> std::io::Result<TcpListener> {
 }
 
 /// Returns the members discovered through `--discovery-srv`. Falls back to `--endpoints` if that
-/// flag is not set or yields no trusted member.
+/// flag is not set or no discovered endpoint passes validation.
 async fn find_targets(args: &GatewayArgs) -> anyhow::Result<Vec<Target>> {
     if !args.cluster.discovery_srv.is_empty() {
         let srv_endpoints =
@@ -186,7 +186,7 @@ async fn check_secure_endpoint(endpoint: &str, ca_file: Option<&OsStr>) -> anyho
 }
 
 /// Checks that no target resolves to the gateway itself, which would create an endless loop.
-async fn check_no_loop(listen_addr: &str, targets: &[Target]) -> anyhow::Result<()> {
+async fn check_no_forwarding_loop(listen_addr: &str, targets: &[Target]) -> anyhow::Result<()> {
     let Some((host, port)) = listen_addr.rsplit_once(':') else {
         bail!("failed to validate listen address: {listen_addr}");
     };

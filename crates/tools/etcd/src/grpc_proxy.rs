@@ -42,7 +42,7 @@ pub(crate) fn run(args: &GrpcProxyArgs, raw_args: &[OsString]) -> ExitCode {
     }
     startup_log::log_arguments(&args_to_strings(raw_args));
 
-    // The blocking pool only reads certificate files.
+    // One blocking thread is enough, because it only reads certificate files.
     let runtime =
         tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
     let result = runtime.map_err(Into::into).and_then(|runtime| {
@@ -59,15 +59,15 @@ pub(crate) fn run(args: &GrpcProxyArgs, raw_args: &[OsString]) -> ExitCode {
 
 /// Rejects invalid flags with upstream's messages, as well as flags that are not supported.
 fn check_flags(args: &GrpcProxyArgs) -> anyhow::Result<()> {
-    let prefix = args.resolver_prefix.as_str();
+    let resolver_prefix = args.resolver_prefix.as_str();
     let ttl = args.resolver_ttl;
-    if !prefix.is_empty() && ttl < 1 {
+    if !resolver_prefix.is_empty() && ttl < 1 {
         bail!("invalid resolver-ttl {ttl}");
     }
-    if prefix.is_empty() && ttl > 0 {
-        bail!("invalid resolver-prefix {prefix:?}");
+    if resolver_prefix.is_empty() && ttl > 0 {
+        bail!("invalid resolver-prefix {resolver_prefix:?}");
     }
-    if !prefix.is_empty() && args.advertise_client_url.is_empty() {
+    if !resolver_prefix.is_empty() && args.advertise_client_url.is_empty() {
         bail!("invalid advertise-client-url \"\"");
     }
 
@@ -191,9 +191,9 @@ fn listener_tls_settings(args: &GrpcProxyArgs) -> anyhow::Result<Option<TlsSetti
             let address = args.listen_addr.as_str();
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            let years = u32::try_from(args.self_signed_cert_validity)?;
+            let validity_years = u32::try_from(args.self_signed_cert_validity)?;
             let hosts = if host.is_empty() { Vec::new() } else { vec![host.to_owned()] };
-            find_or_generate_certificate(&dir, hosts, YEAR.saturating_mul(years))?
+            find_or_generate_certificate(&dir, hosts, YEAR.saturating_mul(validity_years))?
         }
         _ => bail!("--cert-file and --key-file must be set together"),
     };
@@ -275,7 +275,7 @@ async fn build_proxy_settings(
         ..defaults.clone()
     };
 
-    let self_dial_options = ClientOptions {
+    let health_check_dial_options = ClientOptions {
         wants_tls: listener_tls.is_some(),
         ca_file: listener_tls.and_then(|tls| tls.trusted_ca_file.clone()),
         identity: listener_tls.map(|tls| (tls.cert_file.clone(), tls.key_file.clone())),
@@ -284,9 +284,11 @@ async fn build_proxy_settings(
         ..defaults
     };
 
-    let prefix = args.resolver_prefix.as_str();
-    let resolver =
-        ProxyRegistrySettings { prefix: prefix.to_owned(), ttl_seconds: args.resolver_ttl };
+    let resolver_prefix = args.resolver_prefix.as_str();
+    let resolver = ProxyRegistrySettings {
+        prefix: resolver_prefix.to_owned(),
+        ttl_seconds: args.resolver_ttl,
+    };
     let sync_interval = args.endpoints_auto_sync_interval;
     Ok(GrpcProxySettings {
         endpoints,
@@ -294,8 +296,8 @@ async fn build_proxy_settings(
         keepalive_pings: (!keepalive_time.is_zero()).then_some(args.permit_without_stream),
         sync_interval: Some(sync_interval).filter(|interval| !interval.is_zero()),
         advertise_client_url: args.advertise_client_url.to_owned(),
-        health_check_options: self_dial_options,
-        resolver: (!prefix.is_empty()).then_some(resolver),
+        health_check_options: health_check_dial_options,
+        resolver: (!resolver_prefix.is_empty()).then_some(resolver),
         namespace: args.namespace.to_owned(),
         enforces_read_order: args.experimental_serializable_ordering,
         logs_calls: args.experimental_enable_grpc_logging,

@@ -2,8 +2,8 @@
 //!
 //! The member calls these functions at startup, and `etcdctl trial` calls them through
 //! [`check_files`], which is the place to start reading. Any file that can prevent startup must be
-//! checked on both paths. Because a trial runs next to a live member, nothing here may write files
-//! or open listeners.
+//! checked on both paths. Because `etcdctl trial` runs next to a live member, nothing here may
+//! write files or open listeners.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,9 +35,9 @@ pub fn auto_tls_paths(dir: &Path) -> (PathBuf, PathBuf) {
 pub fn load_audit_policy(path: &Path) -> anyhow::Result<AuditPolicy> {
     let flag_error = |reason: String| anyhow!("--audit-policy-file {}: {reason}", path.display());
     let yaml = std::fs::read_to_string(path).map_err(|error| flag_error(error.to_string()))?;
-    let calls: Vec<&str> =
+    let call_names: Vec<&str> =
         METHODS.iter().map(|method| &method.path[1..]).chain(HANDSHAKE_CALL_NAMES).collect();
-    AuditPolicy::parse(&yaml, &calls).map_err(|error| flag_error(error.to_string()))
+    AuditPolicy::parse(&yaml, &call_names).map_err(|error| flag_error(error.to_string()))
 }
 
 /// Parses `--auth-token`, and also returns the names of its unknown options.
@@ -71,7 +71,7 @@ pub fn check_files(
     [
         ("certificates", check_client_tls(config, resolve_path)),
         ("peer-certificates", check_peer_tls(config, resolve_path)),
-        ("--auth-token", check_tokens(config, resolve_path)),
+        ("--auth-token", check_auth_token_flag(config, resolve_path)),
         ("--audit-policy-file", check_audit_policy(config, resolve_path)),
         ("--archive-url", check_archive_url(config)),
     ]
@@ -142,7 +142,10 @@ fn check_peer_tls(
     load_peer_client_tls(&config, &Arc::default()).map(drop).map_err(invalid_config)
 }
 
-fn check_tokens(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), StartupCheckError> {
+fn check_auth_token_flag(
+    config: &Config,
+    resolve_path: PathResolver<'_>,
+) -> Result<(), StartupCheckError> {
     let to_check_error = |error: TokenOptionError| match error.detail() {
         Some(detail) => invalid_config(anyhow!("{error}: {detail}")),
         None => invalid_config(error),
@@ -168,7 +171,8 @@ fn check_audit_policy(
     Ok(())
 }
 
-/// Checks only the URL, because a member starts even if the store or encryption keys are missing.
+/// Validates only the archive URL, because a member starts even if the archive's store or
+/// encryption keys are unavailable.
 fn check_archive_url(config: &Config) -> Result<(), StartupCheckError> {
     if let Some(archive) = &config.archive {
         mainstay_archive_store::open(&archive.url, None, Arc::new(EncryptionKeys::new(None)), None)

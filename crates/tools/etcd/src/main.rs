@@ -89,8 +89,10 @@ fn run_subcommand(raw_args: &[OsString]) -> ExitCode {
 }
 
 /// Disables transparent huge pages, which the allocator requests wherever the system allows them.
-/// The first access to a huge page waits until the kernel has zeroed 2 MiB: 3 ms on a virtual
-/// machine whose host allocates memory on demand. A third of such memory is never used.
+///
+/// Huge pages cost both latency and memory. The first access to one waits until the kernel has
+/// zeroed 2 MiB, which takes 3 ms on a virtual machine whose host allocates memory on demand.
+/// In addition, a third of the memory in huge pages is never used.
 fn disable_huge_pages() {
     // A kernel without huge pages returns an error, which is harmless.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
@@ -102,11 +104,12 @@ fn run_member(
     args: &[String],
     notices: &[mainstay_config::ConfigNotice],
 ) -> ExitCode {
-    // The thread is optional: without it, some requests wait while the allocator releases memory.
+    // Ignore a failure to start the purge thread. The only consequence is that some requests
+    // have to wait while the allocator releases memory.
     let _ = mainstay_allocator::start_purge_thread();
 
-    let should_greet = config.all_defaults && io::stderr().is_terminal();
-    if should_greet {
+    let should_print_greeting = config.all_defaults && io::stderr().is_terminal();
+    if should_print_greeting {
         config.log.format = LogFormat::Console;
         config.log.level = "error".to_owned();
     }
@@ -121,9 +124,9 @@ fn run_member(
     startup_log::log_startup(&config, args, notices);
     config.system.limits.apply();
 
-    let print_greeting = |config: &Config, is_new: bool| {
-        if should_greet {
-            print_output(0, "", &greeting(config, is_new));
+    let print_greeting = |config: &Config, is_new_member: bool| {
+        if should_print_greeting {
+            print_output(0, "", &greeting(config, is_new_member));
         }
     };
     match run::run(&config, print_greeting) {

@@ -32,23 +32,26 @@ pub(crate) static BUDGET: LazyLock<Arc<MemoryBudget>> = LazyLock::new(|| {
 /// Charges the key index, leases and auth data to the budget, and warns as they grow beyond half
 /// of it. Never returns.
 pub(crate) async fn track_index_memory(member: MemberHandle) {
-    let mut reservation = ClientBudget::new(&BUDGET, "").force_reserve(MemoryAccount::Index, 0);
-    let mut measured_rows = 0;
+    let mut memory_reservation =
+        ClientBudget::new(&BUDGET, "").force_reserve(MemoryAccount::Index, 0);
+    let mut last_measured_change_count = 0;
     let mut index_bytes = 0;
     let mut warning_threshold = BUDGET.shared_bytes() / 2;
 
     loop {
-        let index = member.view().key_index().clone();
-        // Measure again only when the number of rows has changed by more than 1/64.
-        if index.change_count().abs_diff(measured_rows) > measured_rows / 64 {
-            measured_rows = index.change_count();
-            index_bytes = index.memory_bytes();
+        let key_index = member.view().key_index().clone();
+        // Measure the index again only if its change count has moved by more than 1/64.
+        if key_index.change_count().abs_diff(last_measured_change_count)
+            > last_measured_change_count / 64
+        {
+            last_measured_change_count = key_index.change_count();
+            index_bytes = key_index.memory_bytes();
         }
-        drop(index);
+        drop(key_index);
 
         let total_bytes =
             index_bytes + member.lease_table().memory_bytes() + member.auth().memory_bytes();
-        reservation.resize(total_bytes);
+        memory_reservation.resize(total_bytes);
         if total_bytes > warning_threshold {
             warning_threshold = total_bytes + BUDGET.shared_bytes() / 8;
             tracing::warn!(
@@ -82,13 +85,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_gomemlimit_accepts_only_binary_units() {
+    fn gomemlimit_parser_rejects_decimal_units() {
         let limits = ["512MiB", "2GiB", "7B", "1000", "off", "1MB", ""].map(parse_gomemlimit);
         assert_eq!(limits, [Some(512 << 20), Some(2 << 30), Some(7), Some(1000), None, None, None]);
     }
 
     #[test]
-    fn limit_from_gomemlimit_is_at_least_128_mib() {
+    fn gomemlimit_below_128_mib_is_raised_to_128_mib() {
         assert_eq!(["0", "1GiB"].map(limit_from_gomemlimit), [Some(128 << 20), Some(1 << 30)]);
     }
 }

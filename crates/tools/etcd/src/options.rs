@@ -116,15 +116,15 @@ pub(crate) fn runtime_options(config: &Config, events: EventSink) -> RuntimeOpti
     }
 }
 
-pub(crate) fn server_config(config: &Config, expiry: &Arc<TlsExpiryTracker>) -> ServerConfig {
+pub(crate) fn server_config(config: &Config, cert_expiry: &Arc<TlsExpiryTracker>) -> ServerConfig {
     let mainstay_config::KeepaliveConfig { interval, timeout, min_time } = config.keepalive;
     let interval = Some(interval).filter(|interval| !interval.is_zero());
     ServerConfig {
         client_urls: url_strings(&config.listen_client_urls),
         client_http_urls: url_strings(&config.listen_client_http_urls),
         metrics_urls: url_strings(&config.listen_metrics_urls),
-        client_tls: tls_settings(config, &config.client_tls, "", expiry),
-        expiry: Arc::clone(expiry),
+        client_tls: tls_settings(config, &config.client_tls, "", cert_expiry),
+        expiry: Arc::clone(cert_expiry),
         max_concurrent_streams: config.max_concurrent_streams,
         reuse_port: config.system.reuse_port,
         keepalive: KeepaliveConfig { interval, timeout, min_time },
@@ -136,23 +136,26 @@ pub(crate) fn server_config(config: &Config, expiry: &Arc<TlsExpiryTracker>) -> 
         enable_gateway: config.enable_grpc_gateway,
         enable_v2: config.enable_v2,
         extensive_metrics: config.metrics_extensive,
-        features: features(config),
+        features: feature_gate_statuses(config),
         budget: Arc::clone(&BUDGET),
         ..ServerConfig::default()
     }
 }
 
-fn features(config: &Config) -> Vec<FeatureGateStatus> {
+fn feature_gate_statuses(config: &Config) -> Vec<FeatureGateStatus> {
     let gates = config.gates.states();
     gates.map(|(name, stage, is_enabled)| FeatureGateStatus { name, stage, is_enabled }).collect()
 }
 
 /// Returns the configuration of the peer listeners. They use a separate server, because peers
 /// connect long before clients are served.
-pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<TlsExpiryTracker>) -> ServerConfig {
+pub(crate) fn peer_server_config(
+    config: &Config,
+    cert_expiry: &Arc<TlsExpiryTracker>,
+) -> ServerConfig {
     ServerConfig {
         peer_urls: url_strings(&config.listen_peer_urls),
-        peer_tls: tls_settings(config, &config.peer_tls, "peer-", expiry),
+        peer_tls: tls_settings(config, &config.peer_tls, "peer-", cert_expiry),
         peer_write_timeout: config.peer_write_timeout,
         reuse_port: config.system.reuse_port,
         shards: 1,

@@ -133,7 +133,7 @@ const DIRECTORY_DEPTH_MAX: usize = 4;
 /// The files and directories that are accessible to users other than their owner.
 #[derive(Default)]
 struct ExposedFiles {
-    /// The path and mode of the first one found.
+    /// The path and mode of the first exposed file or directory.
     first: Option<(PathBuf, u32)>,
     count: usize,
 }

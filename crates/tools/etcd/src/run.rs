@@ -60,7 +60,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     auto_tls::ensure_certificates(&mut config)?;
     let config = &config;
     let login_setup = tokens::set_up_login(config)?;
-    options.simple_token_ttl = login_setup.simple_ttl;
+    options.simple_token_ttl = login_setup.simple_token_ttl;
 
     let tokio_runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _tokio_guard = tokio_runtime.enter();
@@ -89,13 +89,14 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     )?;
     data_dir_lock.lock_new_directory();
 
-    // Until now, a signal kills the process immediately, so a long boot can be interrupted.
+    // Install the signal handlers only now, so that a signal can interrupt a long boot by
+    // killing the process.
     let mut signals = StopSignals::listen()?;
     let handle = member_runtime.handle();
     transport.attach(Arc::new(handle.clone()));
     tokio_runtime.spawn(crate::memory::track_index_memory(handle.clone()));
     traces::start(config, &insight)?;
-    let collector = insight::InsightThread::start(insight, handle.clone())?;
+    let insight_thread = insight::InsightThread::start(insight, handle.clone())?;
 
     let member = local_member(config, &handle, login_setup.login);
     // Serve peers first, because serving clients requires a quorum.
@@ -134,7 +135,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     if let Some(archive) = archive {
         archive.finish();
     }
-    collector.finish();
+    insight_thread.finish();
     member_runtime.stop();
     transport.stop();
     peer_server.shutdown(Duration::ZERO);
@@ -164,13 +165,13 @@ fn exit_code_for_stop(reason: &StopReason) -> u8 {
 fn bootstrap_cluster(
     config: &Config,
     options: &mut RuntimeOptions,
-    expiry: &Arc<TlsExpiryTracker>,
+    cert_expiry: &Arc<TlsExpiryTracker>,
 ) -> anyhow::Result<Option<ClientTls>> {
-    let tls = mainstay_bootstrap::load_peer_client_tls(config, expiry)?;
-    let Some(result) = preflight::bootstrap(config, options)? else { return Ok(tls) };
+    let tls = mainstay_bootstrap::load_peer_client_tls(config, cert_expiry)?;
+    let Some(outcome) = preflight::bootstrap(config, options)? else { return Ok(tls) };
 
-    options.bootstrap = result.bootstrap;
-    Ok(tls.map(|tls| tls.with_server_name(result.peer_server_name)))
+    options.bootstrap = outcome.bootstrap;
+    Ok(tls.map(|tls| tls.with_server_name(outcome.peer_server_name)))
 }
 
 /// Opens the archive, and restores the member from it if the flags request that.
@@ -182,7 +183,8 @@ fn open_archive(
 ) -> anyhow::Result<Option<ArchiveService>> {
     let Some(mut archive) = ArchiveService::open(config, options, clock)? else { return Ok(None) };
     if archive.needs_restore(config, options)? {
-        // Report a bad address or certificate now, rather than after a promotion.
+        // Bind the listeners briefly, so that a bad address or certificate is reported now rather
+        // than after the standby is promoted.
         BoundListeners::bind(server_config(config, &Arc::default()))?;
         BoundListeners::bind(peer_server_config(config, &Arc::default()))?;
         archive.restore_member(config, tokio_runtime)?;
@@ -375,7 +377,8 @@ fn log_listeners(config: &Config, member_runtime: &MemberRuntime, bound_urls: &B
 /// without cluster flags. Call this once the member has caught up with membership changes.
 fn warn_about_peer_urls(config: &Config, member_runtime: &MemberRuntime) {
     let configured_urls = &config.initial_advertise_peer_urls;
-    // A new member's URLs were validated during bootstrap, and an existing one may omit the flag.
+    // Skip new members, whose URLs were validated during bootstrap. Also skip the default URL,
+    // because an existing member may omit the flag.
     if member_runtime.is_new() || configured_urls.iter().all(|url| url.as_str() == PEER_URL_DEFAULT)
     {
         return;

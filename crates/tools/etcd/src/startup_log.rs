@@ -161,11 +161,11 @@ fn log_config(config: &Config) {
         "auto-compaction-retention" = %retention,
         "starting an etcd server"
     );
-    log_tuning(config);
+    log_tuning_settings(config);
 }
 
 /// Logs the remaining settings separately, because a `tracing` event holds only 32 fields.
-fn log_tuning(config: &Config) {
+fn log_tuning_settings(config: &Config) {
     let format_duration = |duration: Duration| number::format_std_duration(duration);
     info!(
         "max-txn-ops" = config.max_txn_ops,

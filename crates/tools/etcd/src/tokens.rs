@@ -12,7 +12,7 @@ pub(crate) struct LoginSetup {
     /// Checks passwords and tokens.
     pub(crate) login: LoginAuthenticator,
     /// Lifetime of a simple token; `None` when tokens are JWTs.
-    pub(crate) simple_ttl: Option<Duration>,
+    pub(crate) simple_token_ttl: Option<Duration>,
 }
 
 /// Reads `--auth-token` and its key files, before the member boots.
@@ -35,16 +35,16 @@ fn build_login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
     Ok(match kind {
         TokenKind::Simple => {
             tracing::warn!("simple token is not cryptographically signed");
-            LoginSetup { login, simple_ttl: Some(config.auth.token_ttl) }
+            LoginSetup { login, simple_token_ttl: Some(config.auth.token_ttl) }
         }
         TokenKind::Jwt(options) => {
             if !unknown_options.is_empty() {
                 let keys_json = mainstay_logging::json_strings(&unknown_options);
                 tracing::warn!("keys.json" = %keys_json, "unknown JWT options");
             }
-            LoginSetup { login: login.with_jwt(load_jwt_keys(options)?), simple_ttl: None }
+            LoginSetup { login: login.with_jwt(load_jwt_keys(options)?), simple_token_ttl: None }
         }
-        TokenKind::None => LoginSetup { login: login.without_tokens(), simple_ttl: None },
+        TokenKind::None => LoginSetup { login: login.without_tokens(), simple_token_ttl: None },
     })
 }
 

@@ -64,7 +64,7 @@ async fn export_traces(config: &TracingConfig, traces: &mut Receiver<CallTrace>)
     let mut batch = Vec::new();
     let mut cached_client = None;
     let mut rng = OsRng::new();
-    let mut has_failed = false;
+    let mut has_last_export_failed = false;
     while let batch_len @ 1.. = traces.recv_many(&mut batch, BATCH_TRACES_MAX).await {
         let spans = batch.drain(..).flat_map(|trace| build_spans(trace, &mut rng)).collect();
         let scope_spans = vec![ScopeSpans { spans, ..ScopeSpans::default() }];
@@ -90,14 +90,14 @@ async fn export_traces(config: &TracingConfig, traces: &mut Receiver<CallTrace>)
         match result {
             Ok(client) => cached_client = Some(client),
             // Log only the first of several consecutive failures.
-            Err(error) if !has_failed => {
+            Err(error) if !has_last_export_failed => {
                 tracing::warn!(address = config.address, %error, "failed to export traces")
             }
             Err(_) => {}
         }
 
-        has_failed = cached_client.is_none();
-        if has_failed || batch_len < BATCH_TRACES_MAX {
+        has_last_export_failed = cached_client.is_none();
+        if has_last_export_failed || batch_len < BATCH_TRACES_MAX {
             tokio::time::sleep(EXPORT_PAUSE).await;
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mainstay_events::EventSink;
 use mainstay_member_runtime::{ArchiveLink, MemberHandle};
 
-/// Delay before a failed step is retried.
+/// Delay before a failed archive operation is retried.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two warnings from the same reporter.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -18,13 +18,13 @@ pub(super) struct FailureReporter {
     link: Option<Arc<ArchiveLink>>,
     events: EventSink,
     message: &'static str,
-    logged_at: Option<Instant>,
+    last_logged_at: Option<Instant>,
 }
 
 impl FailureReporter {
     /// Creates a reporter that only logs, for use before the member has started.
     pub(super) fn new(message: &'static str) -> FailureReporter {
-        FailureReporter { link: None, events: EventSink::default(), message, logged_at: None }
+        FailureReporter { link: None, events: EventSink::default(), message, last_logged_at: None }
     }
 
     /// Creates a reporter that also updates the member's metrics and records events.
@@ -34,7 +34,7 @@ impl FailureReporter {
             link: options.archive.clone(),
             events: options.events.clone(),
             message,
-            logged_at: None,
+            last_logged_at: None,
         }
     }
 
@@ -51,8 +51,11 @@ impl FailureReporter {
             link.stats.errors.inc();
         }
 
-        if self.logged_at.is_none_or(|logged_at| logged_at.elapsed() >= WARNING_INTERVAL) {
-            self.logged_at = Some(Instant::now());
+        if self
+            .last_logged_at
+            .is_none_or(|last_logged_at| last_logged_at.elapsed() >= WARNING_INTERVAL)
+        {
+            self.last_logged_at = Some(Instant::now());
             let message = self.message;
             mainstay_events::emit!(self.events, Archive, warn, error = %error, "{message}");
         }

@@ -51,14 +51,14 @@ pub(super) fn restore_latest(
     archive: &Archive,
     config: &Config,
     mode: ArchiveRestoreMode,
-    interval: Duration,
+    archive_interval: Duration,
 ) -> anyhow::Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     let ignore_progress: ReplayProgress = Arc::new(|_, _| {});
     let db_path = create_work_dir(config)?.join("db");
     let try_replay = || {
         let Some((timeline, highest_revision)) =
-            wait_for_inactive_timeline(archive, interval + ARCHIVE_SILENCE_MAX)?
+            wait_for_inactive_timeline(archive, archive_interval + ARCHIVE_SILENCE_MAX)?
         else {
             return Ok(None);
         };
@@ -75,12 +75,12 @@ pub(super) fn restore_latest(
         Ok(Some((replay, highest_revision)))
     };
 
-    let mut failures = FailureReporter::new("waiting to restore from the archive");
+    let mut failure_reporter = FailureReporter::new("waiting to restore from the archive");
     let result = loop {
         match try_replay() {
             Err(ReplayError::Archive(
                 error @ (ArchiveError::Store { .. } | ArchiveError::Keys(_)),
-            )) if !error.is_permanent() => failures.report(&error),
+            )) if !error.is_permanent() => failure_reporter.report(&error),
             result => break result,
         }
         std::thread::sleep(RETRY_INTERVAL);
@@ -115,15 +115,15 @@ fn wait_for_inactive_timeline(
 ) -> Result<Option<(Timeline, i64)>, ReplayError> {
     let mut wait_reporter =
         FailureReporter::new("waiting for another member to stop writing the archive");
-    let mut previous_end = None;
+    let mut previous_timeline_end = None;
     let mut unchanged_since = Instant::now();
     loop {
         let Some((timeline, highest_revision)) = choose_newest_timeline(archive)? else {
             return Ok(None);
         };
-        let current_end = Some((timeline.listing.number, timeline.last_object.bound));
-        if current_end != previous_end {
-            previous_end = current_end;
+        let timeline_end = Some((timeline.listing.number, timeline.last_object.bound));
+        if timeline_end != previous_timeline_end {
+            previous_timeline_end = timeline_end;
             unchanged_since = Instant::now();
         }
         if timeline.has_stopped() || unchanged_since.elapsed() >= quiet_period {
@@ -142,11 +142,11 @@ pub(super) fn create_member(
     config: &Config,
 ) -> anyhow::Result<String> {
     let peer_urls = url_strings(&config.initial_advertise_peer_urls);
-    let token =
+    let cluster_token =
         format!("{}-{:x}", config.initial_cluster_token, load_or_create_token_suffix(config)?);
     let members = InitialMembers::new(
         &BTreeMap::from([(config.name.clone(), peer_urls)]),
-        &token,
+        &cluster_token,
         &config.name,
     )?;
 
@@ -167,7 +167,7 @@ pub(super) fn create_member(
     };
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     mainstay_snapshot_file::restore(&disk, &restore_options, &mut |_| {})?;
-    remove_replay(config);
+    remove_replay_files(config);
 
     let restored_revision = restore_point.revision;
     let time = format_time(restore_point.time);
@@ -196,7 +196,7 @@ pub(super) fn is_interrupted(config: &Config) -> bool {
 }
 
 /// Removes the working files of a replay, which are obsolete once the member exists.
-pub(super) fn remove_replay(config: &Config) {
+pub(super) fn remove_replay_files(config: &Config) {
     for name in [
         "place",
         "place.new",

@@ -1,4 +1,5 @@
-//! `--archive-follow`: follows an archive until `etcdctl archive promote`.
+//! The standby (`--archive-follow`), which keeps a local database up to date with an archive until
+//! `etcdctl archive promote` turns it into a member.
 //!
 //! A standby runs no Raft node, has no WAL and accepts no clients or peers, because its database
 //! still lists the members of the source cluster. It serves only its metrics.
@@ -55,7 +56,7 @@ mainstay_metrics::declare! {
 pub(super) async fn run(
     archive: Archive,
     config: &Config,
-    interval: Duration,
+    archive_interval: Duration,
     clock: Arc<dyn Clock>,
 ) -> anyhow::Result<()> {
     let stats = Arc::<StandbyStats>::default();
@@ -74,7 +75,7 @@ pub(super) async fn run(
 
     let config = config.clone();
     let result = tokio::task::spawn_blocking(move || {
-        follow_until_promoted(archive, &config, interval, &clock, &stats)
+        follow_until_promoted(archive, &config, archive_interval, &clock, &stats)
     })
     .await?;
     listeners.shutdown().await;
@@ -84,7 +85,7 @@ pub(super) async fn run(
 fn follow_until_promoted(
     archive: Archive,
     config: &Config,
-    interval: Duration,
+    archive_interval: Duration,
     clock: &Arc<dyn Clock>,
     stats: &StandbyStats,
 ) -> anyhow::Result<()> {
@@ -104,10 +105,10 @@ fn follow_until_promoted(
 
     let mut standby = Standby::new(archive, Arc::new(OsDisk), Arc::clone(clock), &work_dir);
     tracing::info!("following the archive as a standby");
-    // This has an effect only under systemd.
+    // The readiness notification has an effect only under systemd.
     mainstay_logging::notify_ready();
 
-    let mut failures = FailureReporter::new("failed to follow the archive");
+    let mut failure_reporter = FailureReporter::new("failed to follow the archive");
     let mut pending_request = None;
     let mut socket = loop {
         if pending_request.is_none()
@@ -117,27 +118,27 @@ fn follow_until_promoted(
             pending_request = Some(request);
         }
 
-        let failure = standby.step().err();
+        let replay_error = standby.step().err();
         update_metrics(&standby, stats);
-        if let Some(error) = &failure {
+        if let Some(error) = &replay_error {
             stats.errors.inc();
-            failures.report(error);
+            failure_reporter.report(error);
         }
 
         if let Some(mut request) =
             pending_request.take().filter(PromoteRequest::is_client_connected)
         {
-            match request.can_proceed(&standby, failure, clock.now(), interval) {
+            match request.can_promote(&standby, replay_error, clock.now(), archive_interval) {
                 Ok(true) => break request.socket,
                 Ok(false) => pending_request = Some(request),
                 Err(reason) => {
-                    // The client may have disconnected in the meantime.
+                    // Ignore write errors, because the client may have disconnected by now.
                     let _ = write!(request.socket, "{reason}");
                 }
             }
         }
 
-        std::thread::sleep(interval.min(Duration::from_secs(1)));
+        std::thread::sleep(archive_interval.min(Duration::from_secs(1)));
     };
 
     let (replay, highest_revision) =
@@ -182,17 +183,18 @@ impl PromoteRequest {
         (&self.socket).read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Returns `true` if the standby can be promoted now, and `false` if the archive has not been
-    /// quiet for long enough. An error explains why the request is rejected.
-    fn can_proceed(
+    /// Returns `true` if the standby can be promoted now, and `false` if the archive was written
+    /// too recently to be sure that the old cluster has stopped. An error explains why the
+    /// request is rejected.
+    fn can_promote(
         &self,
         standby: &Standby,
-        failure: Option<mainstay_archive::ReplayError>,
+        replay_error: Option<mainstay_archive::ReplayError>,
         now: Duration,
-        interval: Duration,
+        archive_interval: Duration,
     ) -> anyhow::Result<bool> {
         let Some(replay) = standby.replay() else {
-            let cause = failure.context("no base is loaded")?;
+            let cause = replay_error.context("no base is loaded")?;
             return Err(anyhow!("the standby has no data yet: {cause}"));
         };
         if self.is_forced {
@@ -203,7 +205,7 @@ impl PromoteRequest {
             "--force promotes revision {} anyway, without any later writes",
             replay.checkpoint().revision
         );
-        if let Some(error) = failure {
+        if let Some(error) = replay_error {
             return Err(anyhow!("{error}; {advice}"));
         }
         ensure!(
@@ -211,10 +213,10 @@ impl PromoteRequest {
             "another timeline may have later writes, see archive status; {advice}"
         );
         ensure!(
-            standby.last_arrival() <= self.received_at + interval + FINAL_UPLOAD_GRACE,
+            standby.last_arrival() <= self.received_at + archive_interval + FINAL_UPLOAD_GRACE,
             "the archive is still growing: stop the old cluster first; {advice}"
         );
-        Ok(now >= standby.last_arrival() + interval + ARCHIVE_SILENCE_MAX)
+        Ok(now >= standby.last_arrival() + archive_interval + ARCHIVE_SILENCE_MAX)
     }
 }
 

@@ -1,7 +1,11 @@
 //! The `archive`, `archive-keeper` and `archive-reads` threads.
 //!
-//! They are never joined, because a request to the store may hang. After a panic, a thread starts
-//! over as if the member had restarted.
+//! - `archive` runs the [`Archiver`], which uploads Raft entries.
+//! - `archive-keeper` runs the [`ArchiveKeeper`], which writes base snapshots and deletes old data.
+//! - `archive-reads` uses linearizable reads to determine up to what time the member is current.
+//!
+//! The threads are never joined, because a request to the archive's store may hang. After a panic,
+//! a thread starts over as if the member had restarted.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Weak};
@@ -21,12 +25,13 @@ use super::failures::{FailureReporter, RETRY_INTERVAL};
 
 /// Maximum time between two steps of an active archiver.
 const STEP_INTERVAL_MAX: Duration = Duration::from_millis(100);
-/// Time between two linearizable reads, which is the precision of the restorable time.
-const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two steps of the [`ArchiveKeeper`], which writes base snapshots and prunes the archive.
+/// Time between two linearizable reads. It determines how precisely the member knows the time up
+/// to which the archive is complete.
+const LINEARIZABLE_READ_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two calls to [`ArchiveKeeper::step`].
 const KEEPER_INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval while waiting for the first base snapshot.
-const FIRST_BASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const FIRST_BASE_SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the only member of a cluster may spend archiving its remaining entries at shutdown.
 const FINISH_TIMEOUT_SINGLE_MEMBER: Duration = Duration::from_secs(5);
 /// The shutdown timeout in a larger cluster, where another member can take over archiving.
@@ -45,7 +50,7 @@ impl ArchiveThreads {
     /// Starts the threads for a member that has published its attributes to the cluster.
     ///
     /// By setting `is_unserved`, the caller guarantees that the member accepts no clients until
-    /// [`Self::wait_for_first_base`] has returned.
+    /// [`Self::wait_for_first_base_snapshot`] has returned.
     pub(super) fn start(
         archive: &Archive,
         config: &ArchiveConfig,
@@ -57,25 +62,26 @@ impl ArchiveThreads {
             .for_archive(config.interval, config.retention)
             .context("the member has no archive")?;
         let clock: Arc<dyn Clock> = Arc::new(OsClock::new());
-        let failures = FailureReporter::for_member(handle, "failed to write the archive");
-        // The archiver holds the only lasting strong reference, so the other threads exit with it.
+        let failure_reporter = FailureReporter::for_member(handle, "failed to write the archive");
+        // Only the archiver thread keeps a strong reference to the timeline position. The other
+        // threads hold weak references, and exit once the archiver has dropped it.
         let position = Arc::new(ArcSwapOption::empty());
 
-        spawn_supervised("archive-reads", &link, failures.clone(), {
+        spawn_supervised("archive-reads", &link, failure_reporter.clone(), {
             let member = Arc::clone(&member);
             let clock = Arc::clone(&clock);
             let position = Arc::downgrade(&position);
             move |link| run_linearizable_reads(&*member, &*clock, link, &position)
         })?;
 
-        spawn_supervised("archive-keeper", &link, failures.clone(), {
+        spawn_supervised("archive-keeper", &link, failure_reporter.clone(), {
             let archive = archive.clone();
             let member = Arc::clone(&member);
             let disk: Arc<dyn Disk> = Arc::new(OsDisk);
             let clock = Arc::clone(&clock);
             let position = Arc::downgrade(&position);
             let staging_path = handle.options().layout().archive_base();
-            let keeper_failures = FailureReporter::for_member(
+            let keeper_failure_reporter = FailureReporter::for_member(
                 handle,
                 "failed to write a base of the archive, or to maintain the archive",
             );
@@ -88,7 +94,7 @@ impl ArchiveThreads {
                     settings,
                     staging_path.clone(),
                 );
-                run_keeper(keeper, link, keeper_failures.clone(), &position);
+                run_archive_keeper(keeper, link, keeper_failure_reporter.clone(), &position);
             }
         })?;
 
@@ -96,16 +102,22 @@ impl ArchiveThreads {
         let (result_tx, result_rx) = mpsc::channel();
         let step_interval = (config.interval / 10).min(STEP_INTERVAL_MAX);
         let archive = archive.clone();
-        spawn_supervised("archive", &link, failures.clone(), move |link| {
+        spawn_supervised("archive", &link, failure_reporter.clone(), move |link| {
             let rng = &mut OsRng::new();
             let mut archiver =
                 Archiver::new(archive.clone(), member.clone(), clock.clone(), settings, rng);
             archiver.is_unserved = is_unserved;
 
-            let is_complete =
-                run_archiver(archiver, link, failures.clone(), &position, step_interval, &stop_rx);
+            let has_archived_all_entries = run_archiver(
+                archiver,
+                link,
+                failure_reporter.clone(),
+                &position,
+                step_interval,
+                &stop_rx,
+            );
             // The receiver is gone if `finish` has timed out.
-            let _ = result_tx.send(is_complete);
+            let _ = result_tx.send(has_archived_all_entries);
         })?;
 
         Ok(ArchiveThreads { stop_tx, result_rx, handle: handle.clone(), link })
@@ -113,13 +125,13 @@ impl ArchiveThreads {
 
     /// Waits until the timeline has a base snapshot. With a `timeout`, gives up when it expires or
     /// archiving fails. Without one, waits indefinitely.
-    pub(super) async fn wait_for_first_base(&self, timeout: Option<Duration>) {
+    pub(super) async fn wait_for_first_base_snapshot(&self, timeout: Option<Duration>) {
         let start = Instant::now();
         let stats = &self.link.stats;
         let should_give_up =
             || timeout.is_some_and(|timeout| start.elapsed() > timeout || stats.errors.get() > 0);
         while stats.base.get() == 0 && !should_give_up() {
-            tokio::time::sleep(FIRST_BASE_POLL_INTERVAL).await;
+            tokio::time::sleep(FIRST_BASE_SNAPSHOT_POLL_INTERVAL).await;
         }
     }
 
@@ -138,12 +150,12 @@ impl ArchiveThreads {
 fn spawn_supervised(
     name: &'static str,
     link: &Arc<ArchiveLink>,
-    mut failures: FailureReporter,
+    mut failure_reporter: FailureReporter,
     work: impl Fn(&Arc<ArchiveLink>) + Send + 'static,
 ) -> std::io::Result<()> {
     let link = Arc::clone(link);
     let supervise = move || {
-        while failures.ok_or_report(contain_panic(name, || work(&link))).is_none() {
+        while failure_reporter.ok_or_report(contain_panic(name, || work(&link))).is_none() {
             std::thread::sleep(RETRY_INTERVAL);
         }
     };
@@ -166,7 +178,7 @@ fn run_linearizable_reads(
         if member.catch_up().is_ok() {
             link.record_linearizable_read(read_start);
         }
-        std::thread::sleep(READ_INTERVAL);
+        std::thread::sleep(LINEARIZABLE_READ_INTERVAL);
     }
 }
 
@@ -174,7 +186,7 @@ fn run_linearizable_reads(
 fn run_archiver(
     mut archiver: Archiver,
     link: &Arc<ArchiveLink>,
-    mut failures: FailureReporter,
+    mut failure_reporter: FailureReporter,
     position: &ArcSwapOption<TimelinePosition>,
     step_interval: Duration,
     stop_rx: &Receiver<()>,
@@ -188,7 +200,8 @@ fn run_archiver(
             position.store(archiver.position().cloned().map(Arc::new));
         }
 
-        let pause = match failures.ok_or_report(step_result) {
+        // `Archiver::step` returns true if it has more work to do immediately.
+        let pause = match failure_reporter.ok_or_report(step_result) {
             Some(true) => Duration::ZERO,
             Some(false) if archiver.position().is_some() => step_interval,
             Some(false) if start.elapsed() < RETRY_INTERVAL => STEP_INTERVAL_MAX,
@@ -210,11 +223,11 @@ fn run_archiver(
     }
 }
 
-/// Runs the keeper until the archiver exits.
-fn run_keeper(
+/// Writes base snapshots and deletes expired archive data until the archiver exits.
+fn run_archive_keeper(
     mut keeper: ArchiveKeeper,
     link: &Arc<ArchiveLink>,
-    mut failures: FailureReporter,
+    mut failure_reporter: FailureReporter,
     position: &Weak<ArcSwapOption<TimelinePosition>>,
 ) {
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
@@ -224,8 +237,8 @@ fn run_keeper(
         };
         link.update_bases(&keeper);
 
-        let pause = match failures.ok_or_report(step_result) {
-            Some(()) if link.stats.base.get() == 0 => FIRST_BASE_POLL_INTERVAL,
+        let pause = match failure_reporter.ok_or_report(step_result) {
+            Some(()) if link.stats.base.get() == 0 => FIRST_BASE_SNAPSHOT_POLL_INTERVAL,
             Some(()) => KEEPER_INTERVAL,
             None => RETRY_INTERVAL,
         };

@@ -42,10 +42,10 @@ pub(super) async fn run(
 ) -> Infallible {
     let selector = RefCell::new(TargetSelector::new(targets));
     let proxy = Rc::new(TcpProxy { selector, rng: RefCell::default(), retry_delay });
-    let permits = Arc::new(Semaphore::new(connections_max()));
+    let permits = Arc::new(Semaphore::new(max_client_connections()));
 
     let accept_loop = async {
-        spawn_local(redial_unreachable(Rc::clone(&proxy)));
+        spawn_local(redial_unreachable_members(Rc::clone(&proxy)));
         loop {
             // At the limit, new connections wait in the listen backlog. Acquiring a permit
             // cannot fail, because the semaphore is never closed.
@@ -69,7 +69,7 @@ pub(super) async fn run(
 }
 
 /// Returns the maximum number of connections. Each one uses two file descriptors.
-fn connections_max() -> usize {
+fn max_client_connections() -> usize {
     let fd_limit = descriptor_limit();
     let connection_limit = fd_limit.saturating_sub(RESERVED_FDS.min(fd_limit / 2)) / 2;
     usize::try_from(connection_limit).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
@@ -83,14 +83,14 @@ pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
 
 impl TcpProxy {
     /// Copies bytes until both ends have closed. Closes the connection when no member is reachable.
-    async fn forward(&self, mut client: TcpStream) {
-        set_tcp_options(&client, TCP_KEEPALIVE);
-        let Some(mut member) = self.dial_member().await else { return };
+    async fn forward(&self, mut client_socket: TcpStream) {
+        set_tcp_options(&client_socket, TCP_KEEPALIVE);
+        let Some(mut member_socket) = self.dial_member().await else { return };
 
         // There is no need to log errors, because both ends observe them.
         let _ = copy_bidirectional_with_sizes(
-            &mut client,
-            &mut member,
+            &mut client_socket,
+            &mut member_socket,
             COPY_BUFFER_BYTES,
             COPY_BUFFER_BYTES,
         )
@@ -119,7 +119,7 @@ impl TcpProxy {
 }
 
 /// Periodically redials unreachable members, and reactivates those that accept a connection.
-async fn redial_unreachable(proxy: Rc<TcpProxy>) {
+async fn redial_unreachable_members(proxy: Rc<TcpProxy>) {
     loop {
         tokio::time::sleep(proxy.retry_delay).await;
 

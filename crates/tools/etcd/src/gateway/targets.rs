@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn gateway_selects_by_weight_within_best_reachable_priority() {
+    fn gateway_selects_by_weight_among_highest_priority_reachable_targets() {
         let mut selector = new_selector(&[(5, 9), (1, 30), (1, 10), (1, 0)]);
         let assert_close = |counts: &[usize], expected: [usize; 4]| {
             assert!(counts.iter().zip(expected).all(|(a, b)| a.abs_diff(b) < 300), "{counts:?}");

@@ -62,7 +62,7 @@ fn flags_and_environment_variables_can_be_combined() {
 }
 
 #[test]
-fn flag_and_environment_variable_for_same_setting_conflict() {
+fn setting_given_as_both_flag_and_environment_variable_is_rejected() {
     let directory = TestDir::new();
     let mut command = member_command(&directory);
     command.env("ETCD_NAME", "m1");

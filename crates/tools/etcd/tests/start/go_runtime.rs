@@ -126,7 +126,7 @@ fn sigterm_interrupts_startup_when_running_as_pid_1() {
 }
 
 #[test]
-fn wildcard_listener_includes_ipv4_even_with_bindv6only() {
+fn wildcard_listener_binds_ipv4_despite_bindv6only_sysctl() {
     let (Some(ip), Some(mut shell)) = (find_tool("ip"), unshare_command(&["-rn"])) else { return };
     let directory = TestDir::new();
     shell.arg("sh");

@@ -9,8 +9,9 @@ use super::process::{Process, ProcessOutput, TestDir, etcd_command, member_flags
 
 const HEALTHY_BODY: &str = r#"{"health":"true","reason":""}"#;
 
+/// The proxy also refuses to start if its client certificate has a common name.
 #[test]
-fn grpc_proxy_uses_tls_on_both_sides_and_rejects_cert_with_common_name() {
+fn grpc_proxy_uses_mutual_tls_with_clients_and_members() {
     let directory = TestDir::new();
     let pki = TestPki::new(&directory);
     pki.issue("nobody", |params| params.distinguished_name = DistinguishedName::new());

@@ -7,7 +7,7 @@ use super::http::{get, request};
 use super::process::{Process, ProcessOutput, TestDir, etcd_command, member_command, run_to_exit};
 
 #[test]
-fn header_bytes_limit_rejects_request_and_reports_it_in_log_and_metrics() {
+fn oversized_header_rejection_appears_in_log_and_metrics() {
     let directory = TestDir::new();
     let command_with_limits = |limits: &str| {
         let mut command = member_command(&directory);

@@ -14,7 +14,7 @@ use super::process::{
 use mainstay_testing::{UpstreamBinary, find_upstream_binary, unshare_command};
 
 #[test]
-fn peer_listener_serves_version_members_and_probing_but_not_client_paths() {
+fn peer_listener_serves_only_peer_endpoints() {
     let directory = TestDir::new();
     let member = Process::start(member_command(&directory));
     let client_url = member.wait_for_client_url();
@@ -146,7 +146,7 @@ fn metrics_and_health_are_served_without_quorum() {
 
 /// With `--listen-client-http-urls`, the client URLs serve only gRPC.
 #[test]
-fn listen_client_http_urls_moves_http_endpoints_off_grpc_listener() {
+fn separate_http_listener_disables_http_on_grpc_listener() {
     let directory = TestDir::new();
     let mut command = member_command(&directory);
     command.arg("--listen-client-http-urls=http://127.0.0.1:0");
@@ -161,7 +161,7 @@ fn listen_client_http_urls_moves_http_endpoints_off_grpc_listener() {
     member.stop();
 }
 
-/// A `Host` header with an unknown name indicates DNS rebinding.
+/// `--host-whitelist` rejects unknown names in the `Host` header to prevent DNS rebinding attacks.
 #[test]
 fn host_whitelist_and_cors_flags_filter_http_requests() {
     for (flags, path, host, origin, (expected_status, expected_origin)) in [
@@ -221,7 +221,8 @@ fn extensive_metrics_add_grpc_handling_histogram() {
     }
 }
 
-/// Clients with default settings connect to 127.0.0.1, whichever address `/etc/hosts` lists first.
+/// `localhost` must bind 127.0.0.1 even if `/etc/hosts` lists `::1` first, because clients with
+/// default settings connect to 127.0.0.1.
 /// As in Go, a wildcard listener accepts both IPv4 and IPv6.
 #[test]
 fn localhost_binds_ipv4_and_wildcard_binds_dual_stack() {

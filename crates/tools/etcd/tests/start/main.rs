@@ -6,7 +6,7 @@
 
 mod auto_tls;
 mod config_sources;
-mod directory;
+mod data_dir;
 mod gateway;
 mod go_runtime;
 mod grpc_proxy;

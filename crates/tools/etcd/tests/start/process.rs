@@ -112,7 +112,8 @@ impl Process {
             || File::options().read(true).write(true).open(pty_path).expect("the terminal opens");
         command.stdout(open_terminal()).stderr(open_terminal());
         let child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        // The reader sees the terminal close only after these copies of the child's side do.
+        // `command` still holds descriptors for the child's side of the terminal. Close them, or
+        // the reader would never notice that the child has exited.
         drop(command);
         Process { child, output: spawn_output_reader(File::from(pty_master)) }
     }

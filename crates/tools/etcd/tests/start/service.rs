@@ -183,7 +183,7 @@ fn sigterm_exits_with_code_0_when_running_as_pid_1() {
     assert!(find_log_line(&lines, "closed etcd server").is_some(), "{lines:#?}");
 }
 
-/// This limit leaves no descriptors for connections, so upstream also refuses to start.
+/// An open file limit of 150 leaves no descriptors for connections. Upstream rejects it too.
 #[test]
 fn low_open_file_limit_fails_startup() {
     let directory = TestDir::new();

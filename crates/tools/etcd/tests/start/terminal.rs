@@ -22,7 +22,7 @@ fn command_without_flags(directory: &TestDir) -> Option<std::process::Command> {
 }
 
 #[test]
-fn startup_without_flags_on_terminal_prints_greeting_instead_of_logs() {
+fn interactive_startup_without_flags_prints_greeting_instead_of_logs() {
     let directory = TestDir::new();
     for data_dir_state in ["new", "existing"] {
         let Some(command) = command_without_flags(&directory) else { return };
@@ -52,7 +52,7 @@ fn startup_without_flags_on_terminal_prints_greeting_instead_of_logs() {
 }
 
 #[test]
-fn startup_without_flags_or_terminal_logs_json() {
+fn non_interactive_startup_without_flags_logs_json() {
     let directory = TestDir::new();
     let Some(command) = command_without_flags(&directory) else { return };
     let member = Process::start(command);
@@ -66,7 +66,7 @@ fn startup_without_flags_or_terminal_logs_json() {
 
 /// The output must be plain JSON, without color codes.
 #[test]
-fn startup_with_flags_on_terminal_logs_json() {
+fn interactive_startup_with_flags_logs_json() {
     let directory = TestDir::new();
     let command = member_command(&directory);
     let member = Process::start_on_terminal(command);
@@ -121,7 +121,7 @@ fn console_log_format_writes_same_lines_to_stderr_and_file() {
 }
 
 #[test]
-fn log_level_error_silences_normal_restart() {
+fn normal_restart_logs_nothing_at_error_level() {
     let directory = TestDir::new();
     let member = Process::start(member_command(&directory));
     member.wait_until_ready();

@@ -71,9 +71,9 @@ fn peer_listener_rejects_missing_untrusted_and_client_only_certificates() {
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
     let directory = TestDir::new();
-    let foreign_directory = TestDir::new();
+    let other_ca_directory = TestDir::new();
     let pki = TestPki::new(&directory);
-    let foreign_pki = TestPki::new(&foreign_directory);
+    let other_ca_pki = TestPki::new(&other_ca_directory);
     pki.issue("peer", |params| params.extended_key_usages = vec![ServerAuth, ClientAuth]);
     // kubeadm issues this certificate for client authentication only, without a host name.
     pki.issue("apiserver-etcd-client", |params| {
@@ -85,8 +85,8 @@ fn peer_listener_rejects_missing_untrusted_and_client_only_certificates() {
 
     let untrusted_client = TlsClient::new(
         pki.file_path("ca.crt"),
-        foreign_pki.file_path("peer.crt"),
-        foreign_pki.file_path("peer.key"),
+        other_ca_pki.file_path("peer.crt"),
+        other_ca_pki.file_path("peer.key"),
     );
     for (method, path) in PEER_ROUTES {
         for tls_client in [
@@ -164,9 +164,9 @@ fn each_failed_client_handshake_logs_one_error() {
     let (status, _) = response.expect("the request succeeds");
     assert_eq!(status, 200);
 
-    let foreign_directory = TestDir::new();
-    let foreign_pki = TestPki::new(&foreign_directory);
-    assert!(request(&client_url, "GET", "/health", Some(&foreign_pki.tls_client(None))).is_err());
+    let other_ca_directory = TestDir::new();
+    let other_ca_pki = TestPki::new(&other_ca_directory);
+    assert!(request(&client_url, "GET", "/health", Some(&other_ca_pki.tls_client(None))).is_err());
     // The last error is logged when the client's alert arrives.
     member.wait_for("TLS alert", |lines| {
         lines.iter().any(|line| line.contains("remote error")).then_some(())
@@ -225,7 +225,7 @@ fn tls_reload_logs_invalid_file_once_and_keeps_old_certificates() {
     for (previous_failures, (name, invalid_contents)) in (0_u64..).zip(invalid_files) {
         let original_contents = std::fs::read(pki.file_path(name)).expect("the file exists");
         pki.write(name, invalid_contents);
-        // Requests succeed before and after the failed reload, and do not log it again.
+        // Requests succeed before and after the failed reload, and cause no further log lines.
         while count_reload_failures() == previous_failures {
             let (status, _) = get_health().expect("the request succeeds");
             assert_eq!(status, 200, "{name}");

@@ -116,9 +116,10 @@ fn collect_modes(path: &Path, modes: &mut Vec<PathMode>) {
     }
 }
 
-/// Directories get mode 0700 and files get 0600, regardless of the umask.
+/// Directories get mode 0700 and files get 0600, regardless of the umask. If the permissions are
+/// loosened later, the member logs a warning.
 #[test]
-fn data_files_are_owner_only_and_looser_permissions_log_warning() {
+fn data_files_are_accessible_only_to_owner() {
     let directory = TestDir::new();
     let start_member = || {
         let mut command = Command::new("sh");
@@ -175,7 +176,7 @@ fn data_files_are_owner_only_and_looser_permissions_log_warning() {
 }
 
 #[test]
-fn data_dir_accepts_symlink_unless_dangling() {
+fn data_dir_can_be_symlink_to_existing_directory() {
     let directory = TestDir::new();
     std::fs::create_dir(directory.file_path("disk")).expect("the path is created");
     std::os::unix::fs::symlink(directory.file_path("disk"), directory.file_path("data"))
@@ -247,7 +248,8 @@ fn startup_warns_if_recorded_peer_url_differs_from_flag() {
         find_log_line(&member.stop(), "recorded peer URLs")
     };
 
-    // The first startup, a restart, and a restart with the flag's default.
+    // No warning is logged at the first startup, at a restart with the same URL, or at a restart
+    // with the flag's default value.
     for url in ["http://192.0.2.1:2380", "http://192.0.2.1:2380", "http://localhost:2380"] {
         assert_eq!(start_and_find_warning(url), None, "{url}");
     }
