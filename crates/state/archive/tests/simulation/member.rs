@@ -180,7 +180,7 @@ impl ArchiveSource for SimMember {
     ) -> Result<Vec<Entry>, ArchiveSourceError> {
         let state = &mut *self.state.lock();
         // A small size limit makes some log objects end between checkpoints.
-        let entries = state.reader.read(&*self.disk, first, last, max_bytes.min(2000))?;
+        let entries = state.reader.read(&*self.disk, first, last, state.state_machine.last_applied(), max_bytes.min(2000))?;
 
         let committed_entries = &self.log.lock()[first.0 as usize - 1..][..entries.len()];
         assert_eq!(entries, committed_entries, "the reader returns only committed entries");
