@@ -128,12 +128,12 @@ impl KeyNode {
 }
 
 #[derive(Debug, Deserialize)]
-struct SuccessBody {
+struct KeysResponseBody {
     #[serde(default)]
     node: KeyNode,
 }
 
-/// The members that had registered as of `index`.
+/// The members that had registered when the v2 store was at `index`.
 struct Registrations {
     /// Members in registration order.
     members: Vec<KeyNode>,
@@ -143,7 +143,7 @@ struct Registrations {
 }
 
 /// Outcome of one attempt to read the registrations.
-enum ReadOutcome {
+enum RegistrationsReadOutcome {
     Success(Registrations),
     Retry(KeysApiError),
     Failed(DiscoveryError),
@@ -152,9 +152,9 @@ enum ReadOutcome {
 impl V2Discovery<'_> {
     async fn join(&mut self, member_info: &str) -> Result<String, DiscoveryError> {
         // Check first, so that a full cluster is detected before anything is written.
-        self.check_cluster().await?;
+        self.read_registrations_unless_full().await?;
         self.register(member_info).await?;
-        let registrations = self.check_cluster().await?;
+        let registrations = self.read_registrations_unless_full().await?;
         let (members, size) = self.wait_for_peers(registrations).await?;
 
         let entries: Vec<&str> = members.iter().map(|node| node.value.as_str()).collect();
@@ -193,12 +193,12 @@ impl V2Discovery<'_> {
     }
 
     /// Reads the registrations, with retries. Fails if the cluster is full without this member.
-    async fn check_cluster(&mut self) -> Result<Registrations, DiscoveryError> {
+    async fn read_registrations_unless_full(&mut self) -> Result<Registrations, DiscoveryError> {
         let registrations = loop {
             match self.read_registrations().await {
-                ReadOutcome::Success(registrations) => break registrations,
-                ReadOutcome::Failed(error) => return Err(error),
-                ReadOutcome::Retry(failure) => {
+                RegistrationsReadOutcome::Success(registrations) => break registrations,
+                RegistrationsReadOutcome::Failed(error) => return Err(error),
+                RegistrationsReadOutcome::Retry(failure) => {
                     self.back_off("cluster status check", &failure).await
                 }
             }
@@ -214,7 +214,7 @@ impl V2Discovery<'_> {
         }
     }
 
-    async fn read_registrations(&mut self) -> ReadOutcome {
+    async fn read_registrations(&mut self) -> RegistrationsReadOutcome {
         let size_key = clean_path(&format!("{}/_config/size", self.directory));
         let size = match self
             .send_keys_request(get_request(&size_key), self.timeouts.discovery_request)
@@ -222,13 +222,15 @@ impl V2Discovery<'_> {
         {
             Ok((node, _)) => node.value.parse::<usize>().ok(),
             Err(KeysApiError::InvalidJson) => {
-                return ReadOutcome::Failed(DiscoveryError::BadEndpoint);
+                return RegistrationsReadOutcome::Failed(DiscoveryError::BadEndpoint);
             }
-            Err(failure @ KeysApiError::Unreachable(_)) => return ReadOutcome::Retry(failure),
-            Err(failure) => return ReadOutcome::Failed(failure.into()),
+            Err(failure @ KeysApiError::Unreachable(_)) => {
+                return RegistrationsReadOutcome::Retry(failure);
+            }
+            Err(failure) => return RegistrationsReadOutcome::Failed(failure.into()),
         };
         let Some(size) = size.filter(|size| (1..=DISCOVERY_MEMBERS_MAX).contains(size)) else {
-            return ReadOutcome::Failed(DiscoveryError::BadSize);
+            return RegistrationsReadOutcome::Failed(DiscoveryError::BadSize);
         };
 
         match self
@@ -239,10 +241,10 @@ impl V2Discovery<'_> {
                 let mut members = node.nodes;
                 members.retain(|node| node.name() != "_config");
                 members.sort_by_key(|node| node.created_index);
-                ReadOutcome::Success(Registrations { members, size, index })
+                RegistrationsReadOutcome::Success(Registrations { members, size, index })
             }
-            Err(failure @ KeysApiError::Unreachable(_)) => ReadOutcome::Retry(failure),
-            Err(failure) => ReadOutcome::Failed(failure.into()),
+            Err(failure @ KeysApiError::Unreachable(_)) => RegistrationsReadOutcome::Retry(failure),
+            Err(failure) => RegistrationsReadOutcome::Failed(failure.into()),
         }
     }
 
@@ -294,7 +296,7 @@ impl V2Discovery<'_> {
             };
 
             self.back_off("waiting for other nodes", &failure).await;
-            registrations = self.check_cluster().await?;
+            registrations = self.read_registrations_unless_full().await?;
         }
     }
 
@@ -401,7 +403,7 @@ fn parse_response(response: &HttpResponse) -> Result<(KeyNode, u64), KeysApiErro
         return Err(KeysApiError::EmptyBody);
     }
 
-    let body: SuccessBody =
+    let body: KeysResponseBody =
         serde_json::from_slice(&response.body).map_err(|_| KeysApiError::InvalidJson)?;
     let index = response.header("X-Etcd-Index").parse().unwrap_or(0);
     Ok((body.node, index))

@@ -119,7 +119,7 @@ impl RegisteredMembers {
     }
 
     /// Returns whether `key` is among the first `size` members, or the cluster is not full yet.
-    fn admits(&self, key: &str, size: usize) -> bool {
+    fn has_place_for(&self, key: &str, size: usize) -> bool {
         let mut admitted_keys = self.by_revision.keys().take(size);
         self.len() < size || admitted_keys.any(|(_, member_key)| member_key == key)
     }
@@ -144,9 +144,9 @@ struct Registration {
 
 impl V3Discovery<'_> {
     async fn join(&mut self, member_info: &str) -> Result<String, DiscoveryError> {
-        self.check_cluster().await?;
+        self.read_registry_unless_full().await?;
         self.register(member_info).await;
-        let mut registry = self.check_cluster().await?;
+        let mut registry = self.read_registry_unless_full().await?;
         while registry.members.len() < registry.size {
             self.wait_for_peers(&mut registry).await;
         }
@@ -154,7 +154,7 @@ impl V3Discovery<'_> {
     }
 
     /// Reads the registry, with retries. Fails if the cluster is full without this member.
-    async fn check_cluster(&mut self) -> Result<RegistryState, DiscoveryError> {
+    async fn read_registry_unless_full(&mut self) -> Result<RegistryState, DiscoveryError> {
         let registry = loop {
             match self.try_read_registry().await {
                 Ok(result) => break result?,
@@ -163,7 +163,7 @@ impl V3Discovery<'_> {
         };
 
         self.failure_count = 0;
-        if registry.members.admits(&self.keys.member_key(self.local_id), registry.size) {
+        if registry.members.has_place_for(&self.keys.member_key(self.local_id), registry.size) {
             Ok(registry)
         } else {
             Err(DiscoveryError::FullCluster)
@@ -286,8 +286,8 @@ impl V3Discovery<'_> {
                 self.add_member(&mut registry.members, kv);
             }
             let revision = response.header.map_or(0, |header| header.revision);
-            // The creation response precedes the replay of older events, so its revision is not
-            // a safe point to resume from.
+            // The response that confirms the watch arrives before older events are replayed.
+            // Resuming from that response's revision could therefore skip registrations.
             if !response.created {
                 registry.revision = registry.revision.max(revision);
             }
@@ -383,9 +383,10 @@ mod tests {
         }
 
         // Duplicate and malformed registrations are rejected.
-        let duplicate = registration(&format!("{}/a", keys.members_prefix), "a=http://a:2", 10);
+        let duplicate_registration =
+            registration(&format!("{}/a", keys.members_prefix), "a=http://a:2", 10);
         let duplicate_error = Err("found duplicate peer from discovery service");
-        assert_eq!(members.add(&keys, &duplicate), duplicate_error);
+        assert_eq!(members.add(&keys, &duplicate_registration), duplicate_error);
         let value_error = Err("invalid peer info returned from discovery service");
         assert_eq!(
             members.add(&keys, &registration(&keys.member_key(MemberId(1)), "x", 1)),
@@ -400,8 +401,14 @@ mod tests {
             "b=http://b:1,c=http://c:1"
         );
         let member_key = |id: &str| format!("{}/{id}", keys.members_prefix);
-        assert!(members.admits(&member_key("c"), 2) && !members.admits(&member_key("a"), 2));
-        assert!(members.admits(&member_key("new"), 4) && !members.admits(&member_key("new"), 3));
+        assert!(
+            members.has_place_for(&member_key("c"), 2)
+                && !members.has_place_for(&member_key("a"), 2)
+        );
+        assert!(
+            members.has_place_for(&member_key("new"), 4)
+                && !members.has_place_for(&member_key("new"), 3)
+        );
 
         // URLs are only validated when the list is built.
         let invalid_registration = registration(&member_key("d"), "d=nowhere", 1);

@@ -145,7 +145,8 @@ impl<R: Resolver> Bootstrapper<'_, R> {
             }
         }
 
-        // The counts are equal, so a listed member is unmatched only if another matched twice.
+        // Both lists have the same length. A listed member can therefore be left unmatched
+        // only if another listed member matched two members of the cluster.
         let matched_ids: Option<Vec<MemberId>> = ids.into_iter().collect();
         matched_ids.ok_or(MemberMatchError::DuplicateUrls)
     }

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn has_duplicate_url_detects_url_shared_by_two_members() {
+    fn url_shared_by_two_members_is_detected_as_duplicate() {
         assert!(
             InitialCluster::parse("a=http://a:1,b=http://a:1")
                 .expect("valid list")
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn initial_members_rejects_duplicate_ids() {
+    fn initial_cluster_rejects_duplicate_member_ids() {
         let list = InitialCluster::parse("a=http://a:1,b=http://a:1").expect("valid list");
         let error = list.initial_members("t").expect_err("equal URLs produce equal IDs");
         assert!(error.to_string().contains("identical ID"));

@@ -179,8 +179,8 @@ const NEW_CLUSTER_VERSION: Version = Version::major_minor(3, 0);
 const MIN_SUPPORTED_VERSION: Version = Version::major_minor(3, 5);
 
 impl VersionRange {
-    /// Returns the cluster versions that this member may join. During a downgrade it is one of
-    /// the downgraded members, so the cluster must be exactly one minor version ahead.
+    /// Returns the cluster versions that this member may join. A member that joins during a
+    /// downgrade runs the older release, so the cluster must be exactly one minor version ahead.
     fn joinable(is_downgrading: bool) -> VersionRange {
         let local_version = ETCD_VERSION.without_patch();
         if is_downgrading {
@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn joinable_range_accepts_only_supported_cluster_versions() {
+    fn member_may_join_only_supported_cluster_versions() {
         for (is_downgrading, cluster_versions, is_joinable) in [
             (false, vec!["3.7.0"], true),
             (false, vec!["3.5.0", "3.5.0"], true),

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxy_parse_accepts_optional_scheme_and_credentials() {
+    fn proxy_address_may_include_scheme_and_credentials() {
         let parse = |text| ProxyEndpoint::parse(text).expect("valid URL").expect("non-empty URL");
         let anonymous_proxy = |uses_tls, host, port| ProxyEndpoint {
             target: HttpTarget::tcp(uses_tls, host, port),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn proxy_parse_rejects_invalid_address() {
+    fn invalid_proxy_address_is_rejected() {
         for address in ["http://", "p:x", "http://:1", "http://me@"] {
             let error = ProxyEndpoint::parse(address).expect_err("invalid address").to_string();
             assert_eq!(error, format!("invalid proxy address {address:?}"));

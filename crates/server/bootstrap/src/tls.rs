@@ -30,8 +30,9 @@ pub fn load_peer_client_tls(
     };
 
     // Certificates from `--peer-auto-tls` are self-signed, so they cannot be verified.
-    let load = if files.auto { ClientTls::load_trusting_any_server } else { ClientTls::load };
-    tls_settings(config, &client_files, "peer-", expiry).map(load).transpose()
+    let load_client_tls =
+        if files.auto { ClientTls::load_trusting_any_server } else { ClientTls::load };
+    tls_settings(config, &client_files, "peer-", expiry).map(load_client_tls).transpose()
 }
 
 /// Converts the TLS flags for clients (`prefix` is empty) or peers (`prefix` is `peer-`). Returns

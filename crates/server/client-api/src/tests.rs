@@ -1,7 +1,7 @@
 //! Tests for the whole server, mostly with a fake member.
 //!
 //! `client` and `raw_h2` are the test clients. `fake` serves an in-memory member whose state
-//! tests can set directly, and `real` serves a real member with a temporary data directory.
+//! tests can set directly, and `real_member` serves a real member with a temporary data directory.
 
 mod auth;
 mod client;
@@ -19,7 +19,7 @@ mod metrics;
 mod peer;
 mod peer_metrics;
 mod raw_h2;
-mod real;
+mod real_member;
 mod real_metrics;
 mod services;
 mod tls;

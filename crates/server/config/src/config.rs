@@ -64,9 +64,9 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// Cluster version at bootstrap (Mainstay only, default 3.7).
     pub initial_cluster_version: Version,
-    /// Whether the cluster version is held until an operator raises it (Mainstay only, default
-    /// true). Otherwise the leader raises it to the highest version that all members support, as
-    /// in etcd.
+    /// Whether the cluster version stays unchanged until an operator raises it (Mainstay only,
+    /// default true). Otherwise the leader raises it to the highest version that all members
+    /// support, as in etcd.
     pub hold_cluster_version: bool,
     /// Read timeout for connections between members, at least 5 s.
     pub peer_read_timeout: Duration,
@@ -116,8 +116,8 @@ pub struct Config {
     /// Whether damaged or missing files are repaired from another member at startup (Mainstay
     /// only, default true).
     pub repair_from_peers: bool,
-    /// Maximum time that a leader delays a write to batch it into the next replication round. Zero
-    /// sends each write immediately.
+    /// Maximum time that a leader delays a write in order to replicate it in one batch with later
+    /// writes. Zero sends each write immediately.
     pub max_round_interval: Duration,
     /// Continuous backup settings. `None` disables the archive.
     pub archive: Option<ArchiveConfig>,
@@ -277,7 +277,7 @@ pub struct SystemConfig {
 /// Settings for verifying database pages against their checksums (Mainstay only).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubConfig {
-    /// Every page is verified once per period (default 24 h). Zero disables the scrub.
+    /// Time in which every page is verified once (default 24 h). Zero disables the scrub.
     pub period: Duration,
     /// Maximum scrub rate in MB/s (default 16).
     pub rate_megabytes: u64,
@@ -434,7 +434,7 @@ pub struct ArchiveConfig {
     pub config: Option<PathBuf>,
     /// Path to the file with the archive's encryption keys.
     pub keys: Option<PathBuf>,
-    /// Interval between uploads of log objects.
+    /// Interval between uploads of new Raft log entries to the archive.
     pub interval: Duration,
     /// How long objects are retained. Zero retains them forever.
     pub retention: Duration,

@@ -20,11 +20,11 @@ pub(crate) fn parse_config_file(
     document: &str,
     notices: &mut Vec<ConfigNotice>,
 ) -> Result<FlagValues, InvalidConfig> {
-    let tree = parse_yaml(document)
+    let document_root = parse_yaml(document)
         .map_err(|error| InvalidConfig(format!("error parsing the configuration file: {error}")))?;
-    let root = match tree {
+    let root = match document_root {
         Json::Null => Json::Object(serde_json::Map::new()),
-        Json::Object(_) => tree,
+        Json::Object(_) => document_root,
         _ => return Err(InvalidConfig("the configuration file is not a map of keys".to_owned())),
     };
 
@@ -32,7 +32,7 @@ pub(crate) fn parse_config_file(
     for flag in table::all_flags() {
         let Some(path) = flag.yaml_path else { continue };
         let Some(json) = look_up_path(&root, path)? else { continue };
-        if keeps_default(flag, json) {
+        if is_empty_value_meaning_default(flag, json) {
             continue;
         }
 
@@ -101,7 +101,7 @@ fn parse_yaml(document: &str) -> Result<Json, serde_saphyr::Error> {
 
 /// Returns whether an empty value means the default. That applies to URLs, and to the lists that
 /// etcd reads from a comma-separated string.
-fn keeps_default(flag: &FlagSpec, json: &Json) -> bool {
+fn is_empty_value_meaning_default(flag: &FlagSpec, json: &Json) -> bool {
     let is_comma_separated =
         flag.kind == FlagType::Urls || matches!(flag.name, "cors" | "host-whitelist");
     is_comma_separated && json.as_str() == Some("")
@@ -173,7 +173,7 @@ fn convert_value(kind: FlagType, json: &Json) -> Result<FlagValue, FileValueErro
         FlagType::Choice(choices) => {
             let choice = parse_string(json)?;
             match (choice.as_str(), choices) {
-                // In etcd, an empty state means `new`.
+                // In etcd, an empty `initial-cluster-state` means `new`.
                 ("", [first_choice, ..]) => FlagValue::Text((*first_choice).to_owned()),
                 (_, ["new", "existing"]) if !choices.contains(&choice.as_str()) => {
                     return Err(FileValueError::ClusterState(choice));

@@ -209,7 +209,7 @@ impl Gates {
         Ok(gates)
     }
 
-    /// Returns whether `gate` is enabled, be it explicitly, through its stage or by default.
+    /// Returns whether `gate` is enabled: explicitly, by `AllAlpha` or `AllBeta`, or by default.
     pub fn is_enabled(&self, gate: FeatureGate) -> bool {
         let stage_value = match gate.spec().stage {
             FeatureStage::Alpha => self.all_alpha,

@@ -109,8 +109,9 @@ pub fn flags_markdown() -> String {
 
     output.push_str("\n## Removed\n\n| Flag | Command line | Instead |\n|---|---|---|\n");
     for flag in REMOVED_FLAGS {
-        let handling = if flag.is_accepted() { "no effect, with a warning" } else { "refused" };
-        let _ = writeln!(output, "| `--{}` | {handling} | {} |", flag.name, flag.advice);
+        let effect_description =
+            if flag.is_accepted() { "no effect, with a warning" } else { "refused" };
+        let _ = writeln!(output, "| `--{}` | {effect_description} | {} |", flag.name, flag.advice);
     }
 
     let ignored_flags: Vec<String> = crate::table::all_flags()

@@ -100,7 +100,7 @@ impl FlagValues {
         self.values.insert(flag.name, value);
     }
 
-    /// Stores a value that was set under an old name, until [`Self::rename`] is called.
+    /// Stores a value that was set under an old name, for [`Self::resolve_renamed_flags`].
     pub(crate) fn set_renamed(&mut self, renamed_flag: &'static RenamedFlag, value: FlagValue) {
         self.renamed_values.retain(|(other_flag, _)| other_flag.old_name != renamed_flag.old_name);
         self.renamed_values.push((renamed_flag, value));

@@ -211,7 +211,7 @@ fn read_peer_timeout(
     Ok(timeout.max(PEER_TIMEOUT_MIN))
 }
 
-/// In grpc-go, 0 means unlimited, whereas an HTTP/2 stream limit of 0 would block every call.
+/// Replaces a stream limit of 0, which means unlimited in grpc-go but blocks every call in HTTP/2.
 fn normalize_stream_limit(limit: u32) -> u32 {
     if limit == 0 { u32::MAX } else { limit }
 }
@@ -252,7 +252,7 @@ fn read_archive_config(source: &FlagSource) -> Result<Option<ArchiveConfig>, Inv
         return Err(InvalidConfig("--archive-interval must be between 10ms and 1h".to_owned()));
     }
 
-    let restore = match source.get_optional_string("archive-restore").as_deref() {
+    let restore_mode = match source.get_optional_string("archive-restore").as_deref() {
         None => None,
         Some("if-empty") => Some(ArchiveRestoreMode::IfEmpty),
         Some("required") => Some(ArchiveRestoreMode::Required),
@@ -262,7 +262,7 @@ fn read_archive_config(source: &FlagSource) -> Result<Option<ArchiveConfig>, Inv
     };
 
     Ok(Some(ArchiveConfig {
-        restore,
+        restore: restore_mode,
         follow: source.get_bool("archive-follow"),
         url,
         config: source.get_path("archive-config"),
@@ -460,9 +460,11 @@ impl FlagSource {
         match u64::try_from(nanos) {
             Ok(nanos) if nanos > 0 || allows_zero => Ok(Duration::from_nanos(nanos)),
             _ => {
-                let bound = if allows_zero { ">=0" } else { ">0" };
+                let lower_bound_text = if allows_zero { ">=0" } else { ">0" };
                 let duration_text = number::format_duration(nanos);
-                Err(InvalidConfig(format!("--{name} must be {bound} (set to {duration_text})")))
+                Err(InvalidConfig(format!(
+                    "--{name} must be {lower_bound_text} (set to {duration_text})"
+                )))
             }
         }
     }
@@ -495,20 +497,20 @@ impl FlagSource {
         let wants_auto_tls = self.get_bool(&format!("{prefix}auto-tls"));
         let has_cert_or_key = cert.is_some() || key.is_some();
         // The CRL and allowed-hostname flags have a `client-` prefix, unlike other client flags.
-        let side = if prefix.is_empty() { "client" } else { "peer" };
+        let listener_kind = if prefix.is_empty() { "client" } else { "peer" };
         if wants_auto_tls && has_cert_or_key {
-            let message = format!("ignoring {side} auto TLS since certs given");
+            let message = format!("ignoring {listener_kind} auto TLS since certs given");
             notices.push(ConfigNotice::warn(message));
         }
 
         let files = TlsFiles {
             cert,
             key,
-            crl: self.get_path(&format!("{side}-crl-file")),
+            crl: self.get_path(&format!("{listener_kind}-crl-file")),
             auto: wants_auto_tls && !has_cert_or_key,
             trusted_ca: get_prefixed_path("trusted-ca-file"),
             cert_auth: self.get_bool(&format!("{prefix}client-cert-auth")),
-            allowed_hostnames: self.get_list(&format!("{side}-cert-allowed-hostname")),
+            allowed_hostnames: self.get_list(&format!("{listener_kind}-cert-allowed-hostname")),
             ..TlsFiles::default()
         };
 
@@ -534,20 +536,20 @@ fn parse_auto_compaction(
 ) -> Result<AutoCompactionConfig, InvalidConfig> {
     let retention = if retention.is_empty() { "0" } else { retention };
     let bare_number = retention.parse::<i64>().ok().filter(|n| *n >= 0);
-    let require_valid = |nanos: Option<i64>| {
+    let validate_retention = |nanos: Option<i64>| {
         nanos.ok_or_else(|| {
             InvalidConfig(format!(
                 "error parsing CompactionRetention: time: invalid duration {retention:?}"
             ))
         })
     };
-    let amount = match (bare_number, mode) {
-        (Some(hours), "periodic") => require_valid(hours.checked_mul(3_600_000_000_000))?,
+    let retention_amount = match (bare_number, mode) {
+        (Some(hours), "periodic") => validate_retention(hours.checked_mul(3_600_000_000_000))?,
         (Some(revisions), _) => revisions,
-        (None, _) => require_valid(number::parse_duration(retention).ok())?,
+        (None, _) => validate_retention(number::parse_duration(retention).ok())?,
     };
 
-    match (mode, u64::try_from(amount)) {
+    match (mode, u64::try_from(retention_amount)) {
         // etcd 3.5 starts without a mode as long as there is nothing to compact.
         ("" | "periodic" | "revision", Err(_) | Ok(0)) => Ok(AutoCompactionConfig::Off),
         // Without a mode, etcd 3.5 ignores a bare number.
@@ -559,7 +561,7 @@ fn parse_auto_compaction(
         }
         ("", _) => Err(InvalidConfig("undefined auto-compaction-mode".to_owned())),
         ("periodic", Ok(nanos)) => Ok(AutoCompactionConfig::Periodic(Duration::from_nanos(nanos))),
-        ("revision", Ok(_)) => Ok(AutoCompactionConfig::Revision(amount)),
+        ("revision", Ok(_)) => Ok(AutoCompactionConfig::Revision(retention_amount)),
         _ => Err(InvalidConfig(format!("unknown auto-compaction-mode {mode:?}"))),
     }
 }

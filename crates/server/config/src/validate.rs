@@ -166,7 +166,7 @@ fn check_raft_timing(config: &Config) -> Result<(), InvalidConfig> {
         ));
     }
 
-    // Unrelated to timing, but this is where it comes in etcd's order of checks.
+    // This check is unrelated to timing. It is here to report errors in the same order as etcd.
     if config.advertise_client_urls.is_empty() {
         return reject(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly",
@@ -180,11 +180,11 @@ fn check_features(
     source: &FlagSource,
     notices: &mut Vec<ConfigNotice>,
 ) -> Result<(), InvalidConfig> {
-    let rate = source.get_i64("distributed-tracing-sampling-rate");
-    if source.get_bool("enable-distributed-tracing") && !(0..=1_000_000).contains(&rate) {
+    let sampling_rate = source.get_i64("distributed-tracing-sampling-rate");
+    if source.get_bool("enable-distributed-tracing") && !(0..=1_000_000).contains(&sampling_rate) {
         return reject(format!(
-            "distributed tracing configurition is not valid: (sampling rate {rate} must be \
-             between 0 and 1000000)"
+            "distributed tracing configurition is not valid: (sampling rate {sampling_rate} must \
+             be between 0 and 1000000)"
         ));
     }
 
@@ -429,7 +429,7 @@ fn warn_about_risky_values(config: &Config, notices: &mut Vec<ConfigNotice>) {
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(50_000);
 /// Leaves a margin below the quota, so that a few writes cannot make the NOSPACE alarm flap.
 const QUOTA_AUTO_DISARM_PERCENT_MAX: u64 = 95;
-/// Checkpoints contain the remaining TTL in whole seconds.
+/// Lease checkpoints store the remaining TTL in whole seconds, so a shorter interval is useless.
 const LEASE_CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const QUOTA_BYTES_SUGGESTED_MAX: u64 = 8 << 30;
 const REQUEST_BYTES_SUGGESTED_MAX: u64 = 10 << 20;

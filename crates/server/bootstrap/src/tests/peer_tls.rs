@@ -124,7 +124,7 @@ fn join_with_mutual_tls_requires_trusted_certificates() {
         "--initial-advertise-peer-urls=https://localhost:2380".to_owned(),
         format!("--initial-cluster=m1=https://{address},me=https://localhost:2380"),
     ];
-    let join = |extra_flags: &[String]| {
+    let join_with_flags = |extra_flags: &[String]| {
         let flags: Vec<&str> = base_flags.iter().chain(extra_flags).map(String::as_str).collect();
         run_bootstrap(&flags, FakeResolver::default())
     };
@@ -140,23 +140,28 @@ fn join_with_mutual_tls_requires_trusted_certificates() {
     ];
 
     // Either the peer certificate or a separate client certificate authenticates the member.
-    assert!(join(&[std::slice::from_ref(&ca_flag), &peer_cert_flags[..]].concat()).is_ok());
-    assert!(join(&[std::slice::from_ref(&ca_flag), &client_cert_flags[..]].concat()).is_ok());
+    assert!(
+        join_with_flags(&[std::slice::from_ref(&ca_flag), &peer_cert_flags[..]].concat()).is_ok()
+    );
+    assert!(
+        join_with_flags(&[std::slice::from_ref(&ca_flag), &client_cert_flags[..]].concat()).is_ok()
+    );
 
     let other_cn_flag = "--peer-cert-allowed-cn=other".to_owned();
     assert!(
-        join(&[&[ca_flag.clone(), other_cn_flag], &peer_cert_flags[..]].concat()).is_err(),
+        join_with_flags(&[&[ca_flag.clone(), other_cn_flag], &peer_cert_flags[..]].concat())
+            .is_err(),
         "name is not allowed"
     );
 
     // Joining fails without a client certificate, or if the server's CA is not trusted.
-    assert!(join(&[ca_flag]).is_err());
-    assert!(join(&peer_cert_flags).is_err());
+    assert!(join_with_flags(&[ca_flag]).is_err());
+    assert!(join_with_flags(&peer_cert_flags).is_err());
 
     let unrelated_ca = TestCa::new("stranger");
     let unrelated_ca_flag =
         format_path_flag("peer-trusted-ca-file", &unrelated_ca.file_path("ca.pem"));
-    assert!(join(&[&[unrelated_ca_flag], &peer_cert_flags[..]].concat()).is_err());
+    assert!(join_with_flags(&[&[unrelated_ca_flag], &peer_cert_flags[..]].concat()).is_err());
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn invalid_initial_cluster_errors_match_upstream() {
             "--initial-advertise-peer-urls has http://b:1 but missing from \
              --initial-cluster=default=http://a:1,default=http://b:1",
         ),
-        // A repeated URL makes the lengths differ, although neither list lacks a URL.
+        // Both lists contain the same URLs, but one repeats a URL, so their lengths differ.
         (
             "--initial-advertise-peer-urls=http://a:1 \
              --initial-cluster=default=http://a:1,default=http://a:1",

@@ -16,10 +16,16 @@ use mainstay_proto::prost::Message;
 
 use super::client::{GrpcClient, GrpcResponse, grpc_frame, next_message};
 use super::fake::local_config;
-use super::real::RealMember;
+use super::real_member::RealMember;
 use crate::LoginAuthenticator;
 
 const AUTH_SERVICE: &str = "/etcdserverpb.Auth";
+
+/// The auth tokens of root and of an ordinary user.
+struct AuthTokens {
+    root_token: String,
+    user_token: String,
+}
 
 /// Starts a real member with a low bcrypt cost, so that logins are fast.
 pub(super) fn start_auth_member(name: &str) -> RealMember {

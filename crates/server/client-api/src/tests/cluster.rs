@@ -49,7 +49,7 @@ const MEMBER_UPDATE: &str = "/etcdserverpb.Cluster/MemberUpdate";
 const MEMBER_PROMOTE: &str = "/etcdserverpb.Cluster/MemberPromote";
 
 #[test]
-fn member_add_update_and_remove_validate_and_change_membership() {
+fn membership_changes_are_validated_and_applied() {
     let server = start_leader_with_peers(&[]);
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -415,7 +415,7 @@ fn downgrade_supports_validate_enable_and_cancel() {
 }
 
 #[test]
-fn upgrade_reports_member_versions_and_finalizes_to_lowest() {
+fn upgrade_is_finalized_at_lowest_version_that_members_report() {
     let server = start_leader_with_peers(&[0xb, 0xc]);
     let member = &server.member;
     member.state.cluster.membership.lock().set_version(Version::major_minor(3, 5));

@@ -292,13 +292,13 @@ impl MemberApi for FakeMember {
     fn token_owner(&self, token: &str) -> Option<TokenOwner> {
         let user = self.state.tokens.lock().get(token)?.clone();
 
-        // `newer` stands for a token issued by an upstream member at a later auth revision.
+        // The token "newer" stands for one that upstream etcd issued at a later auth revision.
         let revision = (token == "newer").then_some(u64::MAX);
         Some(TokenOwner { user, revision, is_bound_to_password: revision.is_none() })
     }
 
     fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
-        // `ahead` stands for a signed token whose auth revision has not been applied yet.
+        // The token "ahead" stands for a JWT whose auth revision has not been applied yet.
         (token == "ahead").then_some(u64::MAX)
     }
 
@@ -450,8 +450,12 @@ impl MemberApi for FakeMember {
         let range = KeyRange::from_wire(request.key, request.range_end);
         let count_before = self.state.kvs.lock().len();
         self.state.kvs.lock().retain(|key, _| !range.contains(key));
-        let deleted = (count_before - self.state.kvs.lock().len()) as i64;
-        Ok(pb::DeleteRangeResponse { header: response_header(0), deleted, prev_kvs: Vec::new() })
+        let deleted_count = (count_before - self.state.kvs.lock().len()) as i64;
+        Ok(pb::DeleteRangeResponse {
+            header: response_header(0),
+            deleted: deleted_count,
+            prev_kvs: Vec::new(),
+        })
     }
 
     async fn txn(&self, _: Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {

@@ -202,7 +202,7 @@ fn oversized_message_is_rejected_by_length_prefix_alone() {
 }
 
 #[test]
-fn put_with_value_of_max_request_bytes_is_read() {
+fn grpc_layer_accepts_value_as_large_as_max_request_bytes() {
     let server = FakeServer::start_default();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -297,12 +297,12 @@ fn bidi_stream_responds_to_each_complete_message() {
         for text in [&b"two"[..], b"three", b"four"] {
             batch.extend_from_slice(&grpc_frame(text));
         }
-        let tail = batch.split_off(batch.len() - 3);
+        let last_bytes = batch.split_off(batch.len() - 3);
         stream.send_data(batch.freeze(), false).expect("sent");
         assert_eq!(next_message(&mut body, &mut buffer).await.as_deref(), Some(&b"two"[..]));
         assert_eq!(next_message(&mut body, &mut buffer).await.as_deref(), Some(&b"three"[..]));
 
-        stream.send_data(tail.freeze(), true).expect("sent");
+        stream.send_data(last_bytes.freeze(), true).expect("sent");
         assert_eq!(next_message(&mut body, &mut buffer).await.as_deref(), Some(&b"four"[..]));
 
         assert_eq!(next_message(&mut body, &mut buffer).await, None);

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::client::{HttpResponse, TIMEOUT, http_get, run, send_http1, wait_until};
 use super::fake::{FakeServer, local_config};
-use super::real::RealMember;
+use super::real_member::RealMember;
 use crate::serve::ServerConfig;
 
 /// Sends a POST on a new connection, and parses the response body as JSON.

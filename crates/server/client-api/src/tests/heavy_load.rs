@@ -16,7 +16,7 @@ use super::client::{
 use super::fake::{FakeServer, host_port, local_config};
 use super::listeners::create_temp_dir;
 use super::raw_h2::{END_HEADERS, HEADERS, PING, PREFACE, connect_h2, h2_frame};
-use super::real::RealMember;
+use super::real_member::RealMember;
 use super::tls::{TestCa, client_config, connect_tls, write_cert_files};
 use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
@@ -30,8 +30,8 @@ const VALUE_BYTES: usize = 1_500_000;
 /// Returns a configuration that does not mistake a busy test machine for a stalled client.
 /// Also raises the process's limit on open files.
 fn load_test_config(shards: usize) -> ServerConfig {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+    let max_open_files = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: max_open_files, maximum: max_open_files })
         .expect("the soft limit is raised");
 
     let budget = mainstay_limits::memory::MemoryBudget::new(256 << 20).into();
@@ -200,7 +200,8 @@ fn many_connections_with_empty_watch_streams_stay_open() {
     });
 }
 
-/// With authentication enabled, health check connections never become trusted.
+/// With authentication enabled, a connection that only checks health never becomes trusted. The
+/// server must keep it open nevertheless.
 #[test]
 fn pooled_health_check_connections_stay_open() {
     let member = RealMember::start_with_login(

@@ -1,4 +1,7 @@
 //! Tests that malicious clients cannot prevent well-behaved clients from being served.
+//!
+//! A connection becomes *trusted* through a successful call, which must be authenticated if
+//! authentication is enabled. At the connection limit, only untrusted connections are evicted.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +18,7 @@ use super::raw_h2::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, PRIORITY, RST_STREAM,
     SETTINGS, connect_h2, h2_frame,
 };
-use super::real::RealMember;
+use super::real_member::RealMember;
 use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 
@@ -74,12 +77,12 @@ fn control_frame_flood_does_not_starve_other_connections() {
             let payload = flood_frame.repeat(10_000);
             socket.write_all(&payload).await.expect("sent");
 
-            let flood = async {
+            let flood_future = async {
                 flood_until_closed(socket, &payload, usize::MAX).await;
                 std::future::pending().await
             };
             tokio::select! {
-                () = flood => {}
+                () = flood_future => {}
                 () = assert_served(&good_client) => {}
             }
         }
@@ -167,8 +170,8 @@ async fn call_gets_response(socket: &mut TcpStream, stream_id: u32) -> bool {
     true
 }
 
-/// A member receives such a burst when it resumes from a pause during which a kube-apiserver's
-/// deadlines expired.
+/// A member receives a burst of reset calls when it resumes from a pause during which a
+/// kube-apiserver's deadlines expired.
 #[test]
 fn trusted_connection_survives_burst_of_reset_calls() {
     let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
@@ -218,8 +221,8 @@ fn silent_connections_are_evicted_at_connection_limit() {
     });
 }
 
-/// With authentication enabled, a successful request to a public endpoint must not make the
-/// connection trusted, whatever headers it carries.
+/// With authentication enabled, a successful request to an endpoint that needs no credentials must
+/// not protect the connection from eviction, whatever headers the request carries.
 #[test]
 fn unauthenticated_connections_are_evicted_at_connection_limit() {
     for (name, request_line) in
@@ -255,7 +258,7 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
 }
 
 #[test]
-fn public_call_with_forged_token_leaves_connection_untrusted() {
+fn health_check_with_forged_token_does_not_protect_connection_from_eviction() {
     let config = config_with_max_connections(6);
     let login = LoginAuthenticator::new(4);
     let member =

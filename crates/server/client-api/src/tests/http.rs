@@ -62,7 +62,7 @@ fn http_header_names_use_upstream_capitalization() {
 }
 
 #[test]
-fn health_checks_alarms_then_leader_then_read() {
+fn health_endpoint_checks_alarms_leader_and_read_in_order() {
     let server = FakeServer::start_default();
     let address = server.address();
 
@@ -298,7 +298,7 @@ fn each_listener_serves_only_its_own_paths() {
 
 /// Clients keep idle connections in a pool. Only an incomplete request head has a deadline.
 #[test]
-fn header_timeout_applies_to_partial_head_but_not_idle_connection() {
+fn header_timeout_applies_to_incomplete_headers_but_not_idle_connection() {
     let header_timeout = Duration::from_millis(400);
     let request = "GET /version HTTP/1.1\r\nhost: m\r\n\r\n";
 
@@ -328,7 +328,7 @@ fn header_timeout_applies_to_partial_head_but_not_idle_connection() {
             let has_stalled = is_split && start.elapsed() >= header_timeout / 2;
             let read_len = socket.read(&mut response).await.unwrap_or(0);
             if has_stalled && read_len == 0 {
-                // The test machine paused between the two writes, so the timeout is valid.
+                // The test machine paused between the two writes, so a timeout is expected.
                 return;
             }
             assert!(

@@ -36,7 +36,7 @@ fn single_port_serves_grpc_and_http() {
 
 /// Upstream ignores `:authority`, whereas the h2 crate rejects invalid values by default.
 #[test]
-fn grpc_accepts_any_authority() {
+fn grpc_accepts_any_authority_header() {
     let server = FakeServer::start_default();
 
     // Encode the header name as a literal, as the C gRPC library does, or as an HPACK index.
@@ -62,7 +62,7 @@ fn grpc_accepts_any_authority() {
     });
 }
 
-/// grpc-go also rejects such requests since version 1.83.2.
+/// Since version 1.83.2, grpc-go also rejects requests that have neither header.
 #[test]
 fn grpc_rejects_request_without_authority_or_host() {
     let server = FakeServer::start_default();
@@ -175,7 +175,7 @@ fn connection_over_limit_waits_for_free_slot() {
 }
 
 #[test]
-fn call_over_max_concurrent_streams_waits() {
+fn call_waits_while_max_concurrent_streams_are_open() {
     let server = FakeServer::start(ServerConfig { max_concurrent_streams: 1, ..local_config() });
     run(async {
         let client = GrpcClient::connect(&server.address()).await;

@@ -7,7 +7,7 @@ use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockR
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
 use super::client::{GrpcClient, grpc_frame, read_response, run};
-use super::real::RealMember;
+use super::real_member::RealMember;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
@@ -39,8 +39,8 @@ fn unlock_passes_lock_to_next_waiter_skipping_canceled_ones() {
     let member = RealMember::start("lock-hands");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let first_holder: LockResponse = client.call(LOCK, &lock_request("l")).await.ok();
-        assert!(first_holder.key.starts_with(b"l/"));
+        let first_lock_response: LockResponse = client.call(LOCK, &lock_request("l")).await.ok();
+        assert!(first_lock_response.key.starts_with(b"l/"));
 
         let (_canceled_response, mut canceled_stream) = client.open(client.request(LOCK)).await;
         canceled_stream
@@ -56,10 +56,10 @@ fn unlock_passes_lock_to_next_waiter_skipping_canceled_ones() {
         canceled_stream.send_reset(h2::Reason::CANCEL);
         wait_for_queue_len(&client, "l/", 2).await;
 
-        let unlock = UnlockRequest { key: first_holder.key };
+        let unlock = UnlockRequest { key: first_lock_response.key };
         let _: UnlockResponse = client.call(UNLOCK, &unlock).await.ok();
-        let second_holder: LockResponse = read_response(response).await.ok();
-        assert_eq!(list_queue_keys(&client, "l/").await, [second_holder.key]);
+        let second_lock_response: LockResponse = read_response(response).await.ok();
+        assert_eq!(list_queue_keys(&client, "l/").await, [second_lock_response.key]);
     });
 }
 
@@ -68,7 +68,7 @@ fn cancelled_lock_calls_leave_no_keys() {
     let member = RealMember::start("lock-entering");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let holder: LockResponse = client.call(LOCK, &lock_request("l")).await.ok();
+        let lock_response: LockResponse = client.call(LOCK, &lock_request("l")).await.ok();
 
         for round in 0..60 {
             // Use a new connection each time, because too many resets close a connection.
@@ -89,7 +89,7 @@ fn cancelled_lock_calls_leave_no_keys() {
             canceled_stream.send_reset(h2::Reason::CANCEL);
         }
         // The last calls may still be creating and deleting their keys.
-        while list_queue_keys(&client, "l/").await != [holder.key.clone()] {
+        while list_queue_keys(&client, "l/").await != [lock_response.key.clone()] {
             tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         }
     });
@@ -106,8 +106,8 @@ fn lock_is_reentrant_per_lease_and_requires_live_lease() {
 
         let lock = LockRequest { lease: 0x7f, ..lock_request("l") };
         for _ in 0..2 {
-            let holder: LockResponse = client.call(LOCK, &lock).await.ok();
-            assert_eq!(&holder.key[..], b"l/7f");
+            let lock_response: LockResponse = client.call(LOCK, &lock).await.ok();
+            assert_eq!(&lock_response.key[..], b"l/7f");
         }
 
         let unknown_lease_request = LockRequest { lease: 5, ..lock_request("l") };

@@ -360,8 +360,8 @@ impl RaftHttpHandler for BodyLengthHandler {
     }
 }
 
-/// A peer without a certificate is untrusted until it receives its first response, but its
-/// first request may already carry a whole snapshot.
+/// A peer without a certificate is subject to the limits for untrusted connections until it gets
+/// its first response. Its first request may be a whole snapshot, which must still be accepted.
 #[test]
 fn first_raft_request_may_carry_large_snapshot() {
     let peer = PeerListener::start_with(FakeMember::default(), |server| {

@@ -11,7 +11,7 @@ use mainstay_proto::etcdserverpb as pb;
 
 use super::client::{GrpcClient, TIMEOUT, grpc_frame, http_get, next_message, run};
 use super::fake::local_config;
-use super::real::{RealMember, put_request, range_all_request};
+use super::real_member::{RealMember, put_request, range_all_request};
 use crate::metrics::FeatureGateStatus;
 use crate::serve::ServerConfig;
 
@@ -50,7 +50,7 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     // No client reads slowly here. The runtime's watch tests cover slow clients.
     ("etcd_debugging_mvcc_pending_events_total", Zero),
     ("etcd_debugging_mvcc_slow_watcher_total", Zero),
-    // k0=v0..k9=v9, a txn's t1=v and t2=v, w=v, leased=v.
+    // The workload writes k0=v0 to k9=v9, t1=v and t2=v (in a transaction), w=v and leased=v.
     ("etcd_debugging_mvcc_total_put_size_in_bytes", Exactly(40.0 + 6.0 + 2.0 + 7.0)),
     ("etcd_debugging_mvcc_watch_stream_total", Exactly(1.0)),
     ("etcd_debugging_mvcc_watcher_total", Exactly(1.0)),
@@ -163,7 +163,7 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("mainstay_disk_full", Zero),
     ("mainstay_disk_reserve_bytes", Positive),
     ("mainstay_logs_restarted_total", Zero),
-    // A single voter does not wait between replication rounds.
+    // A single voter never delays writes to batch their replication.
     ("mainstay_raft_round_interval_seconds", Zero),
 ];
 
@@ -269,8 +269,8 @@ async fn exercise_watch(client: &GrpcClient) -> (h2::SendStream<bytes::Bytes>, h
         stream.send_data(grpc_frame(&request.encode_to_vec()), false).expect("sent");
     };
 
-    let create = pb::WatchCreateRequest { key: "w".into(), ..Default::default() };
-    send_request(RequestUnion::CreateRequest(create));
+    let create_request = pb::WatchCreateRequest { key: "w".into(), ..Default::default() };
+    send_request(RequestUnion::CreateRequest(create_request));
     let mut body = response.await.expect("a response").into_body();
     let mut buffer = BytesMut::new();
     let mut next_response = async || {

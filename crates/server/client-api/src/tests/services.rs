@@ -52,7 +52,7 @@ fn kv_service_rejects_invalid_requests() {
 }
 
 #[test]
-fn response_header_defaults_to_current_revision_where_applicable() {
+fn response_header_has_current_revision_except_for_member_list_and_defragment() {
     let server = FakeServer::start_default();
     server.member.insert_key("k", "v");
 
@@ -118,9 +118,9 @@ fn exceeded_quota_rejects_put_and_raises_nospace_alarm() {
     });
 }
 
-/// The thread that detected the full disk raises the alarm, not the service.
+/// The service raises no NOSPACE alarm here. That is left to the thread that detects the full disk.
 #[test]
-fn full_disk_rejects_growth_only_if_cluster_needs_that_disk() {
+fn puts_and_lease_grants_are_rejected_only_if_cluster_depends_on_full_disk() {
     use mainstay_member_runtime::DiskState;
     let server = FakeServer::start_default();
 
@@ -148,7 +148,7 @@ fn full_disk_rejects_growth_only_if_cluster_needs_that_disk() {
 }
 
 #[test]
-fn hasleader_calls_fail_without_leader() {
+fn calls_that_require_leader_fail_without_one() {
     let server = FakeServer::start_default();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -194,7 +194,7 @@ fn non_utf8_client_api_version_is_rejected() {
 }
 
 #[test]
-fn learner_serves_only_serializable_range_status_snapshot_and_insight() {
+fn learner_serves_only_allowed_subset_of_rpcs() {
     let server = FakeServer::start_default();
     server.member.state.raft_status.lock().is_learner = true;
 
@@ -484,17 +484,18 @@ fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
     });
 }
 
+/// The memory is charged to `MemoryAccount::Calls` instead of `MemoryAccount::Requests`.
 #[test]
-fn long_lived_call_moves_request_memory_to_calls_account() {
+fn requests_of_long_lived_calls_use_separate_memory_account() {
     use crate::api::{ClientConn, Protocol, RpcCall};
 
     let client = std::rc::Rc::new(ClientConn::default());
-    for (rpc, is_moved) in [(Rpc::Put, false), (Rpc::Campaign, true), (Rpc::Observe, true)] {
+    for (rpc, is_long_lived) in [(Rpc::Put, false), (Rpc::Campaign, true), (Rpc::Observe, true)] {
         let call = RpcCall::new(rpc.method(), http::HeaderMap::new(), &client, Protocol::Grpc);
         let _request =
             call.retain_request(client.new_message_reservation().finish(vec![0; 1 << 20].into()));
-        let is_charged = [MemoryAccount::Requests, MemoryAccount::Calls]
+        let has_reserved_bytes = [MemoryAccount::Requests, MemoryAccount::Calls]
             .map(|account| client.memory_budget().reserved_bytes(account) > 0);
-        assert_eq!(is_charged, [!is_moved, is_moved], "{rpc:?}");
+        assert_eq!(has_reserved_bytes, [!is_long_lived, is_long_lived], "{rpc:?}");
     }
 }

@@ -308,12 +308,16 @@ fn blocked_certificate_reload_does_not_block_handshakes() {
     let authority = TestCa::new();
     let server = start_tls_server(write_cert_files(&dir, &authority.issue_cert()));
 
-    let pipe = dir.join("pipe");
+    let fifo_path = dir.join("pipe");
     let cert = dir.join("cert.pem");
     assert!(
-        std::process::Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success()
+        std::process::Command::new("mkfifo")
+            .arg(&fifo_path)
+            .status()
+            .expect("mkfifo runs")
+            .success()
     );
-    std::fs::rename(&pipe, &cert).expect("renamed");
+    std::fs::rename(&fifo_path, &cert).expect("renamed");
 
     // Opening the FIFO blocks until a reload opens it too. The reload then hangs in its read.
     let writer = std::fs::File::create(&cert).expect("opened");
@@ -443,18 +447,18 @@ fn tls_allowlist_admits_only_listed_names_and_hosts() {
         });
         run(async {
             let address = server.address();
-            let config_for =
+            let make_client_config =
                 |leaf: &LeafCert| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
             let listed_cert = authority.issue_named_cert("member", "m1.example");
             let stream =
-                connect_tls(&address, config_for(&listed_cert)).await.expect("a handshake");
+                connect_tls(&address, make_client_config(&listed_cert)).await.expect("a handshake");
             assert_eq!(send_http1(stream, GET_HEALTH).await.status, 200);
 
             let unlisted_cert = authority.issue_named_cert("members", "m2.example");
-            assert!(is_refused(&address, config_for(&unlisted_cert)).await);
+            assert!(is_refused(&address, make_client_config(&unlisted_cert)).await);
 
             // The TLS alert is the same as upstream's.
-            let mut stream = match connect_tls(&address, config_for(&unlisted_cert)).await {
+            let mut stream = match connect_tls(&address, make_client_config(&unlisted_cert)).await {
                 Err(error) => panic!("a TLS 1.3 client sees the alert only on read: {error}"),
                 Ok(stream) => stream,
             };
@@ -485,16 +489,20 @@ fn peer_certificate_san_must_match_remote_address() {
 
     run(async {
         let address = host_port(&server.peer_urls[0]);
-        let config_for =
+        let make_client_config =
             |leaf: &LeafCert| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
         let matching_cert = authority.issue_named_cert("member", "127.0.0.1");
-        let stream = connect_tls(&address, config_for(&matching_cert)).await.expect("a handshake");
+        let stream =
+            connect_tls(&address, make_client_config(&matching_cert)).await.expect("a handshake");
         let probe = GET_HEALTH.replace("/health", "/raft/probing");
         assert_eq!(send_http1(stream, &probe).await.status, 200);
 
         assert!(
-            is_refused(&address, config_for(&authority.issue_named_cert("member", "10.9.8.7")))
-                .await
+            is_refused(
+                &address,
+                make_client_config(&authority.issue_named_cert("member", "10.9.8.7"))
+            )
+            .await
         );
     });
     drop(server);

@@ -12,7 +12,7 @@ use super::auth::enable_auth;
 use super::client::{GrpcClient, HttpResponse, run, send_http1};
 use super::fake::local_config;
 use super::gateway::post_json;
-use super::real::RealMember;
+use super::real_member::RealMember;
 use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 
@@ -322,7 +322,7 @@ fn v2_ttl_expires_directory_with_its_children() {
 
 /// A new leader extends leases, so the v3 key of a v2 node may outlive the node's TTL.
 #[test]
-fn v2_overdue_node_emits_expire_event_before_replacement() {
+fn v2_overwriting_expired_node_emits_expire_event_first() {
     let member = start_v2_member("v2-overdue");
     run(async {
         let base64 = |text: &str| mainstay_types::base64::encode(text.as_bytes());

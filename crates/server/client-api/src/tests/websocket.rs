@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 use super::client::{TIMEOUT, run, wait_until};
 use super::fake::FakeServer;
-use super::real::RealMember;
+use super::real_member::RealMember;
 
 /// Key and accept value from the example in RFC 6455.
 const WEBSOCKET_KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";

@@ -14,14 +14,14 @@ use mainstay_testing::TIMEOUT;
 use mainstay_types::limits::AUDIT_RECORDS_WAITING_MAX;
 use serde_json::{Value, json};
 
-use super::matrix::access_case;
+use super::matrix::expected_access_and_request;
 use super::*;
 use crate::api::{Protocol, RpcCall};
 use crate::audit::PendingRecord;
 use crate::tests::client::{GrpcClient, http_get, run, wait_until};
 use crate::tests::gateway::post_json;
 use crate::tests::listeners::create_temp_dir;
-use crate::tests::real::put_request;
+use crate::tests::real_member::put_request;
 
 /// A marker for sensitive data, which must never appear in the audit log.
 const SECRET: &str = "hush-hush";
@@ -82,7 +82,7 @@ fn audit_log_records_every_rpc() {
 
         let mut called_methods = Vec::new();
         for path in RPCS.iter().filter(|path| **path != "/grpc.health.v1.Health/Watch") {
-            let (_, message) = access_case(path, 1);
+            let (_, message) = expected_access_and_request(path, 1);
             if path.ends_with("Watch/Watch") {
                 let mut stream = StreamingCall::open(&client, &bob_token, path).await;
                 stream.send(&message);
@@ -254,9 +254,9 @@ fn audit_log_records_canceled_call() {
     });
 }
 
-/// A waiting call (a lock or a stream) must not hold a slot of the audit log.
+/// A call that waits for a long time (a lock or a stream) must not use up audit log capacity.
 #[test]
-fn waiting_calls_hold_no_audit_log_slots() {
+fn waiting_calls_do_not_use_up_audit_log_capacity() {
     let fixture = AuditFixture::start("audit-waiting");
     run(async {
         let call = RpcCall::new(

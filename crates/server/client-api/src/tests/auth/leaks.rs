@@ -7,19 +7,18 @@ use pb::request_op::Request as Op;
 
 use super::*;
 use crate::tests::client::{GrpcClient, run};
-use crate::tests::real::{put_request, range_all_request};
+use crate::tests::real_member::{put_request, range_all_request};
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Returns the tokens of root, and of a user who may write `a` and read nothing.
-async fn create_write_only_user(client: &GrpcClient) -> (String, String) {
+async fn create_write_only_user(client: &GrpcClient) -> AuthTokens {
     let root_token = enable_auth(client).await;
     add_user(client, &root_token, "u").await;
     call_auth(client, &root_token, "RoleAdd", &pb::AuthRoleAddRequest { name: "r".into() }).await;
     grant_permission(client, &root_token, "r", permission(Type::Write, "a", "")).await;
     grant_role(client, &root_token, "u", "r").await;
-    let token = log_in(client, "u").await;
-    (root_token, token)
+    AuthTokens { root_token, user_token: log_in(client, "u").await }
 }
 
 /// The error for an oversized response reveals its length. A client without read permission
@@ -29,7 +28,7 @@ fn response_length_is_hidden_from_unauthorized_users() {
     let member = start_auth_member("auth-told-length");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, token) = create_write_only_user(&client).await;
+        let AuthTokens { root_token, user_token } = create_write_only_user(&client).await;
         for n in 0..30 {
             let large_put = put_request(&format!("secret{n}"), &"x".repeat(1_500_000));
             let _: pb::PutResponse =
@@ -37,7 +36,7 @@ fn response_length_is_hidden_from_unauthorized_users() {
                     .await
                     .ok();
         }
-        // The estimate uses the size of the db file, which this call updates.
+        // The response length is estimated from the db file's size, which this call updates.
         let _: pb::HashResponse = call_with_token(
             &client,
             &root_token,
@@ -52,7 +51,7 @@ fn response_length_is_hidden_from_unauthorized_users() {
         let response = call_with_token(&client, &root_token, TXN, &txn).await;
         assert!(response.text.contains("the call needs"), "{response:?}");
 
-        let response = call_with_token(&client, &token, TXN, &txn).await;
+        let response = call_with_token(&client, &user_token, TXN, &txn).await;
         response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.message);
     });
 }
@@ -70,10 +69,11 @@ fn unauthorized_writes_do_not_raise_the_quota_alarm() {
 
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, token) = create_write_only_user(&client).await;
+        let AuthTokens { root_token, user_token } = create_write_only_user(&client).await;
 
         let large_put = put_request("b", &"x".repeat(1_100_000));
-        let response = call_with_token(&client, &token, "/etcdserverpb.KV/Put", &large_put).await;
+        let response =
+            call_with_token(&client, &user_token, "/etcdserverpb.KV/Put", &large_put).await;
         response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.message);
 
         let small_put = put_request("b", "v");
@@ -89,7 +89,7 @@ fn lease_time_to_live_hides_keys_attached_after_permission_check() {
     let member = start_auth_member("auth-told-lease");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, token) = create_write_only_user(&client).await;
+        let AuthTokens { root_token, user_token } = create_write_only_user(&client).await;
         let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
         let response =
             call_with_token(&client, &root_token, "/etcdserverpb.Lease/LeaseGrant", &grant).await;
@@ -107,7 +107,7 @@ fn lease_time_to_live_hides_keys_attached_after_permission_check() {
             loop {
                 let request = pb::LeaseTimeToLiveRequest { id: lease, keys: true };
                 let path = "/etcdserverpb.Lease/LeaseTimeToLive";
-                let response = call_with_token(&client, &token, path, &request).await;
+                let response = call_with_token(&client, &user_token, path, &request).await;
                 if response.text != PERMISSION_DENIED.message {
                     let ttl_response: pb::LeaseTimeToLiveResponse = response.ok();
                     assert_eq!(ttl_response.keys, Vec::<Bytes>::new());

@@ -19,7 +19,7 @@ use super::*;
 use crate::serve::ServerConfig;
 use crate::tests::client::{GrpcClient, run};
 use crate::tests::listeners::create_temp_dir;
-use crate::tests::real::put_request;
+use crate::tests::real_member::put_request;
 use crate::tests::tls::{TestCa, client_config, connect_tls, replace_file, write_cert_files};
 
 /// The callers that etcd accepts for a method (semantics 11.13 to 11.15).
@@ -41,7 +41,7 @@ pub(super) enum ExpectedAccess {
 
 /// Returns who may call the method at `path`, and an encoded request for it. The request names
 /// a key, lease, user or role that only root may access.
-pub(super) fn access_case(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
+pub(super) fn expected_access_and_request(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
     let (_, method) = path.rsplit_once('/').expect("a path");
     let secret_key = || Bytes::from_static(b"secret");
     let other_name = || "other".to_owned();
@@ -65,13 +65,16 @@ pub(super) fn access_case(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
         (_, "Put") => (ExpectedAccess::Root, put_request("secret", "v").encode_to_vec()),
         (_, "Txn") => {
             let put = pb::request_op::Request::RequestPut(put_request("secret", "v"));
-            let success = vec![pb::RequestOp { request: Some(put) }];
-            (ExpectedAccess::Root, pb::TxnRequest { success, ..Default::default() }.encode_to_vec())
+            let success_ops = vec![pb::RequestOp { request: Some(put) }];
+            (
+                ExpectedAccess::Root,
+                pb::TxnRequest { success: success_ops, ..Default::default() }.encode_to_vec(),
+            )
         }
         (_, "Watch") => {
-            let create = pb::WatchCreateRequest { key: secret_key(), ..Default::default() };
-            let union = pb::watch_request::RequestUnion::CreateRequest(create);
-            let watch = pb::WatchRequest { request_union: Some(union) };
+            let create_request = pb::WatchCreateRequest { key: secret_key(), ..Default::default() };
+            let request_union = pb::watch_request::RequestUnion::CreateRequest(create_request);
+            let watch = pb::WatchRequest { request_union: Some(request_union) };
             (ExpectedAccess::Watchers, watch.encode_to_vec())
         }
         (_, "LeaseKeepAlive") => {
@@ -90,7 +93,7 @@ pub(super) fn access_case(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
         (_, "RoleGet") => {
             (ExpectedAccess::Root, pb::AuthRoleGetRequest { role: other_name() }.encode_to_vec())
         }
-        // With an empty name, the error would look like one of those that the test expects.
+        // Send a name, because the error for an empty name would be mistaken for an auth error.
         (_, "UserAdd") => (
             ExpectedAccess::Root,
             pb::AuthUserAddRequest { name: "x".into(), ..Default::default() }.encode_to_vec(),
@@ -301,7 +304,7 @@ fn grpc_enforces_access_rules_for_every_rpc_and_caller() {
         let mut call_count = 0;
         for caller in &callers {
             for path in RPCS {
-                let (access, message) = access_case(path, lease);
+                let (access, message) = expected_access_and_request(path, lease);
                 if caller.should_skip(access, path) {
                     continue;
                 }

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::tests::client::{GrpcClient, run};
-use crate::tests::real::put_request;
+use crate::tests::real_member::put_request;
 
 /// An upper bound that sorts after every generated key.
 const KEY_SPACE_END: [u8; 1] = [0xff];
@@ -30,7 +30,7 @@ fn interval(key: &str, end: &str) -> Interval {
 }
 
 /// Returns whether the union of `grants` contains every key in `target`.
-fn is_covered(grants: &[Interval], target: &Interval) -> bool {
+fn is_covered_by_grants(grants: &[Interval], target: &Interval) -> bool {
     let mut cursor = target.start.clone();
     while cursor < target.end {
         let covering_grants = grants.iter().filter(|grant| grant.contains(&cursor));
@@ -82,7 +82,7 @@ impl KeyGenerator {
 
 /// A kind of access to a key range, which a role grants or a request requires.
 #[derive(Clone, Debug)]
-struct Access {
+struct RangeAccess {
     kind: Type,
     key: String,
     range_end: String,
@@ -91,18 +91,18 @@ struct Access {
 /// The permissions that role `r` is expected to have.
 #[derive(Clone, Default)]
 struct PermissionModel {
-    grants: Vec<Access>,
+    grants: Vec<RangeAccess>,
 }
 
 impl PermissionModel {
-    fn allows_access(&self, access: &Access) -> bool {
+    fn allows_access(&self, access: &RangeAccess) -> bool {
         let intervals: Vec<Interval> = self
             .grants
             .iter()
             .filter(|grant| grant.kind == access.kind || grant.kind == Type::Readwrite)
             .map(|grant| interval(&grant.key, &grant.range_end))
             .collect();
-        is_covered(&intervals, &interval(&access.key, &access.range_end))
+        is_covered_by_grants(&intervals, &interval(&access.key, &access.range_end))
     }
 
     /// Returns whether all permissions that a request needs are granted.
@@ -120,7 +120,7 @@ impl PermissionModel {
     ) {
         if !self.grants.is_empty() && (self.grants.len() > 12 || rng.next_below(3) == 0) {
             let index = rng.next_below(self.grants.len() as u64) as usize;
-            let Access { key, range_end, .. } = self.grants.swap_remove(index);
+            let RangeAccess { key, range_end, .. } = self.grants.swap_remove(index);
             let revoke = pb::AuthRoleRevokePermissionRequest {
                 role: "r".into(),
                 key: key.into(),
@@ -140,7 +140,7 @@ impl PermissionModel {
 
         let kind = [Type::Read, Type::Write, Type::Readwrite][rng.next_below(3) as usize];
         grant_permission(client, root_token, "r", permission(kind, &key, &end)).await;
-        self.grants.push(Access { kind, key, range_end: end });
+        self.grants.push(RangeAccess { kind, key, range_end: end });
     }
 }
 
@@ -148,14 +148,14 @@ impl PermissionModel {
 struct GeneratedRequest {
     path: &'static str,
     message: Vec<u8>,
-    required_access: Vec<Access>,
+    required_access: Vec<RangeAccess>,
 }
 
 fn generate_request(rng: &mut KeyGenerator) -> GeneratedRequest {
     let (key, end) = rng.random_range();
     let to_bytes = |text: &str| Bytes::from(text.to_owned());
-    let read_access = Access { kind: Type::Read, key: key.clone(), range_end: end.clone() };
-    let write_access = Access { kind: Type::Write, ..read_access.clone() };
+    let read_access = RangeAccess { kind: Type::Read, key: key.clone(), range_end: end.clone() };
+    let write_access = RangeAccess { kind: Type::Write, ..read_access.clone() };
 
     let range = pb::RangeRequest {
         key: to_bytes(&key),
@@ -197,7 +197,7 @@ fn generate_request(rng: &mut KeyGenerator) -> GeneratedRequest {
 fn wrap_in_txns(
     rng: &mut KeyGenerator,
     op: Op,
-    mut required_access: Vec<Access>,
+    mut required_access: Vec<RangeAccess>,
 ) -> GeneratedRequest {
     let mut op = pb::RequestOp { request: Some(op) };
     for _ in 0..rng.next_below(4) {
@@ -216,7 +216,7 @@ fn wrap_in_txns(
             target_union: Some(pb::compare::TargetUnion::Version(0)),
             ..Default::default()
         });
-        required_access.push(Access {
+        required_access.push(RangeAccess {
             kind: Type::Read,
             key: compare_key,
             range_end: String::new(),
@@ -249,12 +249,12 @@ async fn send_requests(
 }
 
 /// Returns the tokens of root and of a user with role `r`.
-async fn create_user_with_role(client: &GrpcClient) -> (String, String) {
+async fn create_user_with_role(client: &GrpcClient) -> AuthTokens {
     let root_token = enable_auth(client).await;
     add_user(client, &root_token, "u").await;
     call_auth(client, &root_token, "RoleAdd", &pb::AuthRoleAddRequest { name: "r".into() }).await;
     grant_role(client, &root_token, "u", "r").await;
-    (root_token, log_in(client, "u").await)
+    AuthTokens { root_token, user_token: log_in(client, "u").await }
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn authorization_of_random_requests_matches_permission_model() {
     let env_value = std::env::var("MAINSTAY_PERMISSION_QUESTIONS").ok();
     let target_count: usize = env_value.and_then(|text| text.parse().ok()).unwrap_or(4000);
     let member = start_auth_member("auth-model");
-    let (root_token, token) =
+    let AuthTokens { root_token, user_token: token } =
         run(async { create_user_with_role(&GrpcClient::connect(&member.address).await).await });
 
     let mut rng = KeyGenerator(42);
@@ -288,22 +288,24 @@ fn authorization_of_random_requests_matches_permission_model() {
                 let later_results = send_requests(&clients, &token, &mut rng).await;
 
                 // A racing request may be checked against either the old or the new permissions.
-                let racing_cases = racing_results.into_iter().map(|result| (true, result));
-                let later_cases = later_results.into_iter().map(|result| (false, result));
-                for (is_racing, (request, error)) in racing_cases.chain(later_cases) {
+                let cases_during_change = racing_results.into_iter().map(|result| (true, result));
+                let cases_after_change = later_results.into_iter().map(|result| (false, result));
+                for (is_racing, (request, error)) in cases_during_change.chain(cases_after_change) {
                     let initial_model = if is_racing { &old_model } else { &model };
-                    let verdicts =
+                    let model_verdicts =
                         [initial_model.allows_request(&request), model.allows_request(&request)];
-                    let is_correct = match &*error {
-                        "" => verdicts.contains(&true),
-                        error if error == PERMISSION_DENIED.message => verdicts.contains(&false),
+                    let matches_model = match &*error {
+                        "" => model_verdicts.contains(&true),
+                        error if error == PERMISSION_DENIED.message => {
+                            model_verdicts.contains(&false)
+                        }
                         // A read that races with a permission change may fail.
                         error => error == AUTH_OLD_REVISION.message && is_racing,
                     };
 
                     let GeneratedRequest { path, message, .. } = request;
                     assert!(
-                        is_correct,
+                        matches_model,
                         "{request_count}: {error:?} for {path} {message:?} with {:?}, then {:?}",
                         initial_model.grants, model.grants
                     );
@@ -322,12 +324,12 @@ fn authorization_of_random_requests_matches_permission_model() {
 }
 
 #[test]
-fn is_covered_handles_adjacent_and_unbounded_intervals() {
+fn permission_model_handles_adjacent_and_unbounded_intervals() {
     let grants = [interval("a", "c"), interval("c", "d"), interval("x", "")];
-    assert!(is_covered(&grants, &interval("a", "d")), "adjacent intervals");
-    assert!(is_covered(&grants, &interval("x", "")));
-    assert!(!is_covered(&grants, &interval("x", "y")));
-    assert!(!is_covered(&grants, &interval("a", "dd")));
-    assert!(is_covered(&[interval("b", "\0")], &interval("q", "\0")));
-    assert!(!is_covered(&[interval("b", "\0")], &interval("a", "\0")));
+    assert!(is_covered_by_grants(&grants, &interval("a", "d")), "adjacent intervals");
+    assert!(is_covered_by_grants(&grants, &interval("x", "")));
+    assert!(!is_covered_by_grants(&grants, &interval("x", "y")));
+    assert!(!is_covered_by_grants(&grants, &interval("a", "dd")));
+    assert!(is_covered_by_grants(&[interval("b", "\0")], &interval("q", "\0")));
+    assert!(!is_covered_by_grants(&[interval("b", "\0")], &interval("a", "\0")));
 }

@@ -12,7 +12,7 @@ use mainstay_testing::TIMEOUT;
 use super::*;
 use crate::tests::client::{GrpcClient, read_response, run, wait_until};
 use crate::tests::fake::FakeServer;
-use crate::tests::real::{put_request, range_all_request};
+use crate::tests::real_member::{put_request, range_all_request};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -28,9 +28,9 @@ async fn open_watch(client: &GrpcClient, token: &str, key: &'static str) -> Stre
 }
 
 async fn add_watcher(stream: &mut StreamingCall, key: &'static str) {
-    let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
-    let union = pb::watch_request::RequestUnion::CreateRequest(create);
-    stream.send(&pb::WatchRequest { request_union: Some(union) }.encode_to_vec());
+    let create_request = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+    let request_union = pb::watch_request::RequestUnion::CreateRequest(create_request);
+    stream.send(&pb::WatchRequest { request_union: Some(request_union) }.encode_to_vec());
     let create_response = next_watch_response(stream).await;
     assert!(create_response.created && !create_response.canceled, "{create_response:?}");
 }
@@ -42,7 +42,7 @@ async fn next_watch_response(stream: &mut StreamingCall) -> pb::WatchResponse {
 
 /// Creates bob with roles `b` and `c`, each of which may read and write the key of that name.
 /// Returns the tokens of root and bob.
-async fn create_bob(client: &GrpcClient) -> (String, String) {
+async fn create_bob(client: &GrpcClient) -> AuthTokens {
     let root_token = enable_auth(client).await;
     add_user(client, &root_token, "bob").await;
     for role in ["b", "c"] {
@@ -51,8 +51,7 @@ async fn create_bob(client: &GrpcClient) -> (String, String) {
         grant_permission(client, &root_token, role, permission(Type::Readwrite, role, "")).await;
         grant_role(client, &root_token, "bob", role).await;
     }
-    let token = log_in(client, "bob").await;
-    (root_token, token)
+    AuthTokens { root_token, user_token: log_in(client, "bob").await }
 }
 
 async fn revoke_role_b(client: &GrpcClient, root_token: &str) {
@@ -65,7 +64,7 @@ fn role_revocation_cancels_only_affected_watchers() {
     let member = start_auth_member("auth-revoked-watch");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, bob_token) = create_bob(&client).await;
+        let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let mut stream = open_watch(&client, &bob_token, "b").await;
         add_watcher(&mut stream, "c").await;
 
@@ -96,7 +95,7 @@ fn password_change_and_user_deletion_close_streams() {
     let member = start_auth_member("auth-revoked-user");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, bob_token) = create_bob(&client).await;
+        let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let mut watch = open_watch(&client, &bob_token, "b").await;
         let mut root_watch = open_watch(&client, &root_token, "b").await;
 
@@ -135,7 +134,7 @@ fn keepalive_stream_closes_when_user_loses_access_to_lease_key() {
     let member = start_auth_member("auth-revoked-lease");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, bob_token) = create_bob(&client).await;
+        let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let grant = pb::LeaseGrantRequest { ttl: 600, id: 9 };
         let response =
             call_with_token(&client, &bob_token, "/etcdserverpb.Lease/LeaseGrant", &grant).await;
@@ -183,7 +182,7 @@ fn auth_enable_rechecks_watchers_created_while_disabled() {
     let member = start_auth_member("auth-revoked-pause");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, bob_token) = create_bob(&client).await;
+        let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let mut stream = open_watch(&client, &bob_token, "b").await;
 
         call_auth(&client, &root_token, "AuthDisable", &pb::AuthDisableRequest {}).await;
@@ -229,8 +228,9 @@ fn lagging_member_rejects_changes_with_outdated_root_token() {
     });
 }
 
+/// `AuthEnable` is committed, but the member has not applied it yet.
 #[test]
-fn member_lagging_auth_enable_rejects_anonymous_changes() {
+fn lagging_member_rejects_anonymous_changes_once_auth_is_enabled() {
     let member = start_auth_member("auth-enable-lag");
     let lagging_server = FakeServer::start_default();
 
@@ -250,8 +250,9 @@ fn member_lagging_auth_enable_rejects_anonymous_changes() {
     });
 }
 
+/// `AuthEnable` is committed, but the member has not applied it yet.
 #[test]
-fn member_lagging_auth_enable_rejects_anonymous_linearizable_reads() {
+fn lagging_member_rejects_anonymous_linearizable_reads_once_auth_is_enabled() {
     let member = start_auth_member("auth-enable-reads");
     let lagging_server = FakeServer::start_default();
 
@@ -301,13 +302,13 @@ fn missing_lease_does_not_block_keepalive_stream_after_auth_change() {
 }
 
 #[test]
-fn auth_change_during_renewal_check_keeps_stream_open() {
+fn keepalive_stream_survives_auth_change_during_permission_check() {
     let member = start_auth_member("auth-raced-renewal");
     let fake_server = FakeServer::start_default();
 
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let (root_token, _) = create_bob(&client).await;
+        let root_token = create_bob(&client).await.root_token;
         let state = &fake_server.member.state;
         *state.auth.lock() = member.auth();
         add_user(&client, &root_token, "other").await;
@@ -323,7 +324,7 @@ fn auth_change_during_renewal_check_keeps_stream_open() {
 }
 
 #[test]
-fn lagging_member_renews_lease_for_token_with_newer_revision() {
+fn lagging_member_renews_lease_for_token_with_newer_auth_revision() {
     let member = start_auth_member("auth-newer-renewal");
     let lagging_server = FakeServer::start_default();
 
@@ -401,7 +402,7 @@ fn lagging_member_serves_reads_for_valid_users() {
 }
 
 #[test]
-fn outdated_token_is_rejected_before_large_messages_complete() {
+fn outdated_token_is_rejected_before_large_request_is_fully_received() {
     let member = start_auth_member("auth-outdated-large");
     run(async {
         enable_auth(&GrpcClient::connect(&member.address).await).await;
@@ -431,8 +432,9 @@ fn outdated_token_is_rejected_before_large_messages_complete() {
     });
 }
 
+/// The token may come from a login that the member has yet to apply, so it may well be valid.
 #[test]
-fn member_lagging_login_returns_timeout_instead_of_invalid_token() {
+fn lagging_member_times_out_instead_of_rejecting_unknown_token() {
     let member = start_auth_member("auth-lag-login");
     let lagging_server = FakeServer::start_default();
 
@@ -485,8 +487,9 @@ fn large_requests_wait_until_lagging_member_applies_login() {
     });
 }
 
+/// The changes happen after the token was checked, but before the request is authorized.
 #[test]
-fn identified_caller_survives_unrelated_role_change_but_not_password_change() {
+fn caller_loses_access_after_password_change_but_not_after_unrelated_role_change() {
     let member = start_auth_member("auth-racing-change");
     let fake_server = FakeServer::start_default();
 
@@ -521,14 +524,14 @@ fn identified_caller_survives_unrelated_role_change_but_not_password_change() {
 }
 
 #[test]
-fn renewal_does_not_wait_for_applier_after_unrelated_role_change() {
+fn lease_renewal_does_not_wait_for_applier_after_unrelated_role_change() {
     let member = start_auth_member("auth-racing-renewal");
     let fake_server = FakeServer::start_default();
 
     run(async {
         let client = GrpcClient::connect(&member.address).await;
         let state = &fake_server.member.state;
-        let (root_token, _) = create_bob(&client).await;
+        let root_token = create_bob(&client).await.root_token;
         *state.auth.lock() = member.auth();
         state.tokens.lock().insert("t".into(), "bob".into());
         let caller =

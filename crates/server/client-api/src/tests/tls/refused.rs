@@ -97,13 +97,14 @@ fn trusted_ca_file_is_reloaded_on_change() {
 
     let old_cert = old_ca.issue_cert();
     let new_cert = new_ca.issue_cert();
-    let config_for = |leaf: &LeafCert| client_config(old_ca.roots(), Some(leaf), &["h2"]);
+    let make_client_config = |leaf: &LeafCert| client_config(old_ca.roots(), Some(leaf), &["h2"]);
 
     run(async {
-        let stream = connect_tls(&address, config_for(&old_cert)).await.expect("a handshake");
+        let stream =
+            connect_tls(&address, make_client_config(&old_cert)).await.expect("a handshake");
         let existing_client = GrpcClient::handshake(stream, "https").await;
         let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
-        assert!(is_refused(&address, config_for(&new_cert)).await);
+        assert!(is_refused(&address, make_client_config(&new_cert)).await);
 
         replace_file(&dir, "ca.pem", &format!("{}{}", old_ca.pem, new_ca.pem));
         for leaf in [&old_cert, &new_cert] {
@@ -116,7 +117,7 @@ fn trusted_ca_file_is_reloaded_on_change() {
         assert!(!is_request_refused(&address, new_cert_config).await);
 
         replace_file(&dir, "ca.pem", &new_ca.pem);
-        assert!(is_refused(&address, config_for(&old_cert)).await);
+        assert!(is_refused(&address, make_client_config(&old_cert)).await);
         let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
     });
 
@@ -171,16 +172,16 @@ fn peer_listener_accepts_client_only_certificate_with_matching_san() {
         let server = start_server(servers_only, check_client_san);
         let address = host_port(&server.peer_urls[0]);
         run(async {
-            let config_for =
+            let make_client_config =
                 |leaf: &LeafCert| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
             for peer_cert in &peer_certs {
-                assert!(!is_request_refused(&address, config_for(peer_cert)).await);
+                assert!(!is_request_refused(&address, make_client_config(peer_cert)).await);
             }
             assert_eq!(
-                is_request_refused(&address, config_for(&client_only_cert)).await,
+                is_request_refused(&address, make_client_config(&client_only_cert)).await,
                 servers_only
             );
-            assert!(is_request_refused(&address, config_for(&wrong_san_cert)).await);
+            assert!(is_request_refused(&address, make_client_config(&wrong_san_cert)).await);
         });
     }
 
@@ -229,7 +230,7 @@ fn cipher_suites_flag_restricts_only_tls12() {
             ..write_cert_files(&dir, &authority.issue_cert())
         }
     };
-    let config_for = |version, suites: &[CipherSuite]| {
+    let make_client_config = |version, suites: &[CipherSuite]| {
         let mut provider = aws_lc_rs::default_provider();
         provider.cipher_suites.retain(|suite| suites.contains(&suite.suite()));
         ClientConfig::builder_with_provider(Arc::new(provider))
@@ -250,24 +251,26 @@ fn cipher_suites_flag_restricts_only_tls12() {
 
     run(async {
         let address = server.address();
-        let stream = connect_tls(&address, config_for(&TLS12, &[CHACHA, AES]))
+        let stream = connect_tls(&address, make_client_config(&TLS12, &[CHACHA, AES]))
             .await
             .expect("a common cipher suite");
         let negotiated_suite =
             stream.get_ref().1.negotiated_cipher_suite().map(|suite| suite.suite());
         assert_eq!(negotiated_suite, Some(AES));
-        assert!(connect_tls(&address, config_for(&TLS12, &[CHACHA])).await.is_err());
+        assert!(connect_tls(&address, make_client_config(&TLS12, &[CHACHA])).await.is_err());
 
         // The TLS 1.3 cipher suites are not configurable.
         for address in [address, no_suites_server.address()] {
-            let stream = connect_tls(&address, config_for(&TLS13, &[TLS13_AES]))
+            let stream = connect_tls(&address, make_client_config(&TLS13, &[TLS13_AES]))
                 .await
                 .expect("a TLS 1.3 handshake");
             let version = stream.get_ref().1.protocol_version();
             assert_eq!(version, Some(ProtocolVersion::TLSv1_3));
         }
         assert!(
-            connect_tls(&no_suites_server.address(), config_for(&TLS12, &[AES])).await.is_err()
+            connect_tls(&no_suites_server.address(), make_client_config(&TLS12, &[AES]))
+                .await
+                .is_err()
         );
     });
 

@@ -321,14 +321,15 @@ fn revoked_intermediate_ca_invalidates_its_leaf_certificates() {
     let mut tls_settings = fixture.tls_settings.clone();
     tls_settings.trusted_ca_file = Some(replace_file(&fixture.dir, "root.pem", &root_ca.pem));
     let server = start_tls_server(tls_settings);
-    let config_for =
+    let make_client_config =
         |n: usize| client_config(fixture.authority.roots(), Some(&clients[n]), &["http/1.1"]);
 
     run(async {
         for revoked_index in [0, 1] {
             fixture.write_crl(&build_crl(&root_ca, &[SERIALS[revoked_index]]));
             for n in [0, 1] {
-                let is_rejected = is_closed_after_handshake(&server.address(), config_for(n)).await;
+                let is_rejected =
+                    is_closed_after_handshake(&server.address(), make_client_config(n)).await;
                 assert_eq!(is_rejected, n == revoked_index, "client {n}, {revoked_index} revoked");
             }
         }
@@ -362,15 +363,15 @@ fn overdue_crl_stays_in_effect() {
     assert_eq!(crl_entry.expires_at, 1_609_459_200, "2021-01-01");
     assert_eq!(crl_entry.side, "client");
 
-    let materials: Vec<TlsMaterial> = entries.iter().map(|entry| entry.material).collect();
+    let material_kinds: Vec<TlsMaterial> = entries.iter().map(|entry| entry.material).collect();
     assert_eq!(
-        materials,
+        material_kinds,
         [TlsMaterial::Certificate, TlsMaterial::Authority, TlsMaterial::Revocations]
     );
 }
 
-/// The record names the client, its address and the reason. The member's own log may not be
-/// available to readers of the audit log.
+/// The audit record itself names the client, its address and the reason, because readers of the
+/// audit log may not have access to the member's own log.
 #[test]
 fn audit_log_records_rejected_tls_handshakes() {
     let fixture = CrlFixture::new("tls-audited");
@@ -394,14 +395,17 @@ fn audit_log_records_rejected_tls_handshakes() {
     let server =
         FakeServer::start_with(FakeMember::default(), config, |server| server.with_audit(audit));
     let untrusted_cert = TestCa::new().issue_cert();
-    let config_for =
+    let make_client_config =
         |client_cert| client_config(fixture.authority.roots(), client_cert, &["http/1.1"]);
 
     run(async {
         for address in [server.address(), host_port(&server.peer_urls[0])] {
             assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
-            assert!(is_closed_after_handshake(&address, config_for(None)).await);
-            assert!(is_closed_after_handshake(&address, config_for(Some(&untrusted_cert))).await);
+            assert!(is_closed_after_handshake(&address, make_client_config(None)).await);
+            assert!(
+                is_closed_after_handshake(&address, make_client_config(Some(&untrusted_cert)))
+                    .await
+            );
 
             // A connection without a handshake is a port probe, and is not recorded.
             drop(TcpStream::connect(&address).await.expect("the server listens"));

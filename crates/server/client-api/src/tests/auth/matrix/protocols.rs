@@ -1,5 +1,5 @@
-//! Runs the access matrix over the JSON gateway and websockets, and with near misses of valid
-//! paths. The calls come from the `.proto` files and from the gateway's path table.
+//! Repeats the access checks of the parent module over the JSON gateway and websockets, and with
+//! slightly altered paths. The calls come from the `.proto` files and the gateway's path table.
 
 use http::Uri;
 use http::uri::PathAndQuery;
@@ -76,7 +76,7 @@ fn gateway_enforces_same_access_rules_as_grpc() {
         for caller in callers.iter().filter(|caller| !caller.has_certificate) {
             for (rpc, path) in PATHS {
                 let grpc_path = rpc.method().path;
-                let (access, message) = access_case(grpc_path, lease);
+                let (access, message) = expected_access_and_request(grpc_path, lease);
                 if caller.should_skip(access, grpc_path) {
                     continue;
                 }
@@ -145,7 +145,7 @@ fn gateway_rejects_client_certificate_with_common_name() {
     });
 }
 
-/// Returns near misses of a method's path. If the authorization check and the router compare
+/// Returns slight variations of a method's path. If the authorization check and the router compare
 /// paths differently, one of these may bypass the check (CVE-2026-33186).
 fn similar_paths(path: &str) -> Vec<String> {
     let (service, method) = path.rsplit_once('/').expect("a path");
@@ -163,7 +163,7 @@ fn similar_paths(path: &str) -> Vec<String> {
 }
 
 #[test]
-fn near_miss_paths_are_not_routed_to_rpcs() {
+fn slightly_altered_paths_are_not_routed_to_rpcs() {
     let fixture = MatrixFixture::new("auth-paths");
     run(async {
         let (callers, lease) = fixture.create_callers().await;
@@ -174,7 +174,7 @@ fn near_miss_paths_are_not_routed_to_rpcs() {
             }
 
             for path in RPCS {
-                let (_, message) = access_case(path, lease);
+                let (_, message) = expected_access_and_request(path, lease);
                 for variant in similar_paths(path) {
                     let response = call_raw_path(caller, &variant, &message).await;
                     let outcome = (response.code, response.messages.len());
@@ -217,7 +217,7 @@ async fn assert_paths_without_slash_are_reset(address: &str, token: &str, lease:
             headers.extend([&[0][..], &hpack_string(name), &hpack_string(value)].concat());
         }
 
-        let (_, message) = access_case(path, lease);
+        let (_, message) = expected_access_and_request(path, lease);
         let call = [
             h2_frame(HEADERS, END_HEADERS, stream_id, &headers),
             h2_frame(DATA, END_STREAM, stream_id, &grpc_frame(&message)),

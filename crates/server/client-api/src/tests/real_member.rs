@@ -246,9 +246,9 @@ fn real_member_delivers_put_event_to_watcher() {
     run(async {
         let client = GrpcClient::connect(&member.address).await;
         let (response, mut stream) = client.open(client.request("/etcdserverpb.Watch/Watch")).await;
-        let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let create_request = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = pb::WatchRequest {
-            request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+            request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create_request)),
         };
         stream.send_data(grpc_frame(&request.encode_to_vec()), false).expect("sent");
 
