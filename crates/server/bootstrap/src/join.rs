@@ -63,8 +63,8 @@ impl<R: Resolver> Bootstrapper<'_, R> {
                     return refuse(format!("cannot fetch cluster info from peer urls: {error}"));
                 }
             };
-        let ids = match self.match_members(&listed_members, &cluster).await {
-            Ok(ids) => ids,
+        let assigned_ids = match self.match_members(&listed_members, &cluster).await {
+            Ok(assigned_ids) => assigned_ids,
             Err(error) => {
                 return refuse(format!(
                     "error validating peerURLs {}: {error}",
@@ -77,10 +77,10 @@ impl<R: Resolver> Bootstrapper<'_, R> {
             .iter()
             .position(|member| member.name == self.config.name)
             .expect("the local member is listed, as checked above");
-        let local_id = ids[local_index];
+        let local_id = assigned_ids[local_index];
         let remotes: Vec<RemoteMember> = listed_members
             .iter()
-            .zip(&ids)
+            .zip(&assigned_ids)
             .enumerate()
             .filter(|(index, _)| *index != local_index)
             .map(|(_, (member, id))| RemoteMember {

@@ -51,22 +51,22 @@ fn queue_registration_responses(service: &FakePeer, local_id: &str, index: u64) 
 
 #[test]
 fn v2_discovery_registers_and_waits_for_remaining_members() {
-    let service = FakePeer::start();
-    let url = format!("{}/v2/keys/d", service.url());
+    let discovery_service = FakePeer::start();
+    let url = format!("{}/v2/keys/d", discovery_service.url());
     let local_id = local_member_id(&url);
 
-    queue_size_response(&service, "{\"node\":{\"value\":\"3\"}}");
+    queue_size_response(&discovery_service, "{\"node\":{\"value\":\"3\"}}");
     let config_node = node_json("_config", "", 1);
     let first_node = node_json("a1", "a=http://a:1", 5);
-    queue_directory_response(&service, &[config_node.clone(), first_node.clone()], 6);
-    queue_registration_responses(&service, &local_id, 7);
+    queue_directory_response(&discovery_service, &[config_node.clone(), first_node.clone()], 6);
+    queue_registration_responses(&discovery_service, &local_id, 7);
     let local_node = node_json(&local_id, "default=http://localhost:2380", 7);
-    queue_directory_response(&service, &[local_node, config_node, first_node], 9);
+    queue_directory_response(&discovery_service, &[local_node, config_node, first_node], 9);
 
     // The first watch closes without an event, as an idle watch on etcd eventually does.
     let watch_request = "GET /v2/keys/d?recursive=true&wait=true&waitIndex=10";
-    service.queue_response(watch_request, ok_response(""));
-    service.queue_response(
+    discovery_service.queue_response(watch_request, ok_response(""));
+    discovery_service.queue_response(
         watch_request,
         ok_response(&format!("{{\"node\":{}}}", node_json("b1", "b=http://b:1", 12))),
     );
@@ -78,7 +78,7 @@ fn v2_discovery_registers_and_waits_for_remaining_members() {
         ["a http://a:1", "b http://b:1", "default http://localhost:2380"]
     );
 
-    let requests = service.requests();
+    let requests = discovery_service.requests();
     let expected_put = format!(
         "PUT /v2/keys/d/{local_id}?prevExist=false value=default%3Dhttp%3A%2F%2Flocalhost%3A2380"
     );
@@ -101,15 +101,15 @@ fn v2_discovery_reports_full_cluster_and_invalid_size() {
     ];
 
     for (size_body, nodes, message) in cases {
-        let service = FakePeer::start();
-        queue_size_response(&service, size_body);
+        let discovery_service = FakePeer::start();
+        queue_size_response(&discovery_service, size_body);
         let nodes: Vec<String> = nodes
             .iter()
             .map(|(name, index)| node_json(name, &format!("{name}=http://{name}:1"), *index))
             .collect();
-        queue_directory_response(&service, &nodes, 9);
+        queue_directory_response(&discovery_service, &nodes, 9);
 
-        let discovery_flag = format!("--discovery={}/v2/keys/d", service.url());
+        let discovery_flag = format!("--discovery={}/v2/keys/d", discovery_service.url());
         let error = expect_bootstrap_error(&[&discovery_flag], FakeResolver::default());
         assert_eq!(error, format!("failed to join discovery cluster ({message})"), "{size_body}");
     }
@@ -128,14 +128,14 @@ fn v2_discovery_rejects_invalid_url() {
 
 #[test]
 fn v2_discovery_rejects_already_registered_id() {
-    let service = FakePeer::start();
-    let url = format!("{}/v2/keys/d", service.url());
+    let discovery_service = FakePeer::start();
+    let url = format!("{}/v2/keys/d", discovery_service.url());
     let local_id = local_member_id(&url);
-    queue_size_response(&service, "{\"node\":{\"value\":\"1\"}}");
-    queue_directory_response(&service, &[], 4);
+    queue_size_response(&discovery_service, "{\"node\":{\"value\":\"1\"}}");
+    queue_directory_response(&discovery_service, &[], 4);
     let error_body =
         "{\"errorCode\":105,\"message\":\"Key already exists\",\"cause\":\"/d/x\",\"index\":9}";
-    service.queue_response(
+    discovery_service.queue_response(
         &format!("PUT /v2/keys/d/{local_id}?prevExist=false"),
         FakeResponse::new(412, error_body),
     );
@@ -148,11 +148,11 @@ fn v2_discovery_rejects_already_registered_id() {
 fn v2_discovery_reports_missing_size_key() {
     let error_body =
         "{\"errorCode\":100,\"message\":\"Key not found\",\"cause\":\"/d\",\"index\":9}";
-    let service = FakePeer::start();
+    let discovery_service = FakePeer::start();
     let response = FakeResponse::new(404, error_body);
-    service.queue_response(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), response);
+    discovery_service.queue_response(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), response);
     let error = expect_bootstrap_error(
-        &[&format!("--discovery={}/v2/keys/d", service.url())],
+        &[&format!("--discovery={}/v2/keys/d", discovery_service.url())],
         FakeResolver::default(),
     );
     assert_eq!(error, "failed to join discovery cluster (100: Key not found (/d) [9])");
@@ -160,18 +160,18 @@ fn v2_discovery_reports_missing_size_key() {
 
 #[test]
 fn v2_discovery_retries_server_errors_then_rejects_duplicate_name() {
-    let service = FakePeer::start();
-    let url = format!("{}/v2/keys/d", service.url());
+    let discovery_service = FakePeer::start();
+    let url = format!("{}/v2/keys/d", discovery_service.url());
     let local_id = local_member_id(&url);
     let size_request = format!("GET /v2/keys/d/_config/size?{GET_QUERY}");
-    service.queue_response(&size_request, FakeResponse::new(503, "{}"));
-    service.queue_response(&size_request, FakeResponse::new(500, "{}"));
-    queue_size_response(&service, "{\"node\":{\"value\":\"2\"}}");
+    discovery_service.queue_response(&size_request, FakeResponse::new(503, "{}"));
+    discovery_service.queue_response(&size_request, FakeResponse::new(500, "{}"));
+    queue_size_response(&discovery_service, "{\"node\":{\"value\":\"2\"}}");
     let same_name_node = node_json("a1", "default=http://a:1", 5);
-    queue_directory_response(&service, std::slice::from_ref(&same_name_node), 6);
-    queue_registration_responses(&service, &local_id, 7);
+    queue_directory_response(&discovery_service, std::slice::from_ref(&same_name_node), 6);
+    queue_registration_responses(&discovery_service, &local_id, 7);
     queue_directory_response(
-        &service,
+        &discovery_service,
         &[node_json(&local_id, "default=http://localhost:2380", 7), same_name_node],
         9,
     );
@@ -206,22 +206,22 @@ fn v2_discovery_follows_redirect() {
 
 #[test]
 fn v2_discovery_retries_after_too_many_redirects() {
-    let service = FakePeer::start();
+    let discovery_service = FakePeer::start();
     let path = format!("/v2/keys/d/_config/size?{GET_QUERY}");
     for _ in 0..11 {
-        let location = format!("{}{path}", service.url());
+        let location = format!("{}{path}", discovery_service.url());
         let redirect = FakeResponse::new(302, "").with_header("Location", &location);
-        service.queue_response(&format!("GET {path}"), redirect);
+        discovery_service.queue_response(&format!("GET {path}"), redirect);
     }
     // The retry receives an invalid body, which stops the discovery.
-    queue_size_response(&service, "never");
+    queue_size_response(&discovery_service, "never");
 
     let error = expect_bootstrap_error(
-        &[&format!("--discovery={}/v2/keys/d", service.url())],
+        &[&format!("--discovery={}/v2/keys/d", discovery_service.url())],
         FakeResolver::default(),
     );
     assert_eq!(error, "failed to join discovery cluster (discovery: bad discovery endpoint)");
-    assert_eq!(service.requests().len(), 12);
+    assert_eq!(discovery_service.requests().len(), 12);
 }
 
 #[test]

@@ -164,8 +164,8 @@ async fn add_user(client: &GrpcClient, token: &str, name: &str) {
 }
 
 async fn grant_permission(client: &GrpcClient, token: &str, role: &str, perm: Permission) {
-    let grant = pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) };
-    call_auth(client, token, "RoleGrantPermission", &grant).await;
+    let grant_request = pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) };
+    call_auth(client, token, "RoleGrantPermission", &grant_request).await;
 }
 
 fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
@@ -174,8 +174,8 @@ fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
 }
 
 async fn grant_role(client: &GrpcClient, token: &str, user: &str, role: &str) {
-    let grant = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-    call_auth(client, token, "UserGrantRole", &grant).await;
+    let grant_request = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
+    call_auth(client, token, "UserGrantRole", &grant_request).await;
 }
 
 /// Authenticates as a user created by [`add_user`], and returns the token.

@@ -190,9 +190,9 @@ fn member_promote_requires_learner_in_sync() {
         ];
         assert_eq!(failures, expected);
 
-        let text = http_get(&server.address(), "/metrics").await.body;
+        let metrics_text = http_get(&server.address(), "/metrics").await.body;
         let line = "etcd_server_learner_promote_failures{Reason=\"membership: ID not found\"} 1\n";
-        assert!(text.contains(line), "{text}");
+        assert!(metrics_text.contains(line), "{metrics_text}");
     });
 }
 
@@ -448,9 +448,9 @@ fn upgrade_is_finalized_at_lowest_version_that_members_report() {
 
         member.queue_peer_response(version_response("3.7.5"));
         let response = client.call(finalize_path, &mainstaypb::FinalizeRequest {}).await;
-        let text = "mainstay: the cluster version cannot be finalized: \
+        let expected_message = "mainstay: the cluster version cannot be finalized: \
                     member mc (c) does not answer";
-        response.assert_status(Code::FailedPrecondition, text);
+        response.assert_status(Code::FailedPrecondition, expected_message);
 
         member.queue_peer_response(version_response("3.7.5"));
         member.queue_peer_response(version_response("3.6.4"));

@@ -93,8 +93,8 @@ fn grpc_rejects_invalid_content_type_method_and_timeout() {
 
         let response =
             client.send(request_with_header("content-type", "text/html"), range_body()).await;
-        let text = "invalid gRPC request content-type \"text/html\"";
-        response.assert_status(Code::InvalidArgument, text);
+        let expected_message = "invalid gRPC request content-type \"text/html\"";
+        response.assert_status(Code::InvalidArgument, expected_message);
         assert_eq!(response.http_status, StatusCode::UNSUPPORTED_MEDIA_TYPE);
         let response = client
             .send(request_with_header("content-type", "application/grpcfoo"), range_body())
@@ -169,14 +169,17 @@ fn grpc_rejects_unsupported_compression() {
         let body = grpc_frame(&range_request("k").encode_to_vec());
         let mut request = client.request(RANGE);
         request.headers_mut().insert("grpc-encoding", "deflate".parse().expect("a value"));
-        let text = "grpc: Decompressor is not installed for grpc-encoding \"deflate\"";
-        client.send(request, body.clone()).await.assert_status(Code::Unimplemented, text);
+        let expected_message = "grpc: Decompressor is not installed for grpc-encoding \"deflate\"";
+        client
+            .send(request, body.clone())
+            .await
+            .assert_status(Code::Unimplemented, expected_message);
 
         let mut flagged_frame = BytesMut::from(&body[..]);
         flagged_frame[0] = 1;
-        let text = "grpc: compressed flag set with identity or empty encoding";
+        let expected_message = "grpc: compressed flag set with identity or empty encoding";
         let response = client.send(client.request(RANGE), flagged_frame.clone().freeze()).await;
-        response.assert_status(Code::Internal, text);
+        response.assert_status(Code::Internal, expected_message);
 
         flagged_frame[0] = 9;
         let response = client.send(client.request(RANGE), flagged_frame.freeze()).await;

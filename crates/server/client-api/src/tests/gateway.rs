@@ -271,10 +271,10 @@ fn gateway_stream_error_sets_http_status_and_error_line() {
         watch.read_line(&mut status).await.expect("a response");
         assert!(status.starts_with("HTTP/1.1 400"), "{status}");
 
-        let text = "etcdserver: rpc not supported for learner";
+        let expected_message = "etcdserver: rpc not supported for learner";
         let response = read_json_line(&mut watch).await;
         let error = json!({
-            "code": 9, "message": text, "grpc_code": 9,
+            "code": 9, "message": expected_message, "grpc_code": 9,
             "http_code": 400, "http_status": "Bad Request",
         });
         assert_eq!(response, json!({ "error": error }));

@@ -34,8 +34,8 @@ fn load_test_config(shards: usize) -> ServerConfig {
     setrlimit(Resource::Nofile, Rlimit { current: max_open_files, maximum: max_open_files })
         .expect("the soft limit is raised");
 
-    let budget = mainstay_limits::memory::MemoryBudget::new(256 << 20).into();
-    ServerConfig { shards, stall_timeout: TIMEOUT, budget, ..local_config() }
+    let memory_budget = mainstay_limits::memory::MemoryBudget::new(256 << 20).into();
+    ServerConfig { shards, stall_timeout: TIMEOUT, budget: memory_budget, ..local_config() }
 }
 
 fn large_put() -> Bytes {

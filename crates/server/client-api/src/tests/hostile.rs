@@ -96,7 +96,7 @@ fn ping_flood_triggers_goaway_with_too_many_pings() {
     run(async {
         // Without an active call, only the first ping is allowed. Three more trigger GOAWAY.
         let mut socket = connect_h2(&server.address()).await;
-        let start = Instant::now();
+        let start_time = Instant::now();
         socket.write_all(&h2_frame(PING, 0, 0, &[1; 8]).repeat(4)).await.expect("sent");
         let mut received_bytes = Vec::new();
         let read_result =
@@ -108,7 +108,7 @@ fn ping_flood_triggers_goaway_with_too_many_pings() {
             h2_frame(GOAWAY, 0, 0, &[&[0, 0, 0, 0, 0, 0, 0, 11][..], b"too_many_pings"].concat());
         assert!(received_bytes.ends_with(&goaway), "{}", received_bytes.escape_ascii());
         assert!(
-            start.elapsed() >= Duration::from_secs(1),
+            start_time.elapsed() >= Duration::from_secs(1),
             "the close is delayed to slow down reconnects"
         );
     });
@@ -123,8 +123,8 @@ fn oversized_headers_close_connection() {
         socket.write_all(&h2_frame(HEADERS, 0, 1, &status_call_headers())).await.expect("sent");
         let mut field = vec![0, 1, b'x', 100];
         field.extend([b'v'; 100]);
-        let continuation = h2_frame(CONTINUATION, 0, 1, &field.repeat(150));
-        flood_until_closed(socket, &continuation, 2_000).await;
+        let continuation_frame = h2_frame(CONTINUATION, 0, 1, &field.repeat(150));
+        flood_until_closed(socket, &continuation_frame, 2_000).await;
 
         // An HTTP/1 connection with an oversized head is closed as well.
         let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
@@ -260,9 +260,13 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
 #[test]
 fn health_check_with_forged_token_does_not_protect_connection_from_eviction() {
     let config = config_with_max_connections(6);
-    let login = LoginAuthenticator::new(4);
-    let member =
-        RealMember::start_with_login("forged-token", RuntimeOptions::default(), config, login);
+    let authenticator = LoginAuthenticator::new(4);
+    let member = RealMember::start_with_login(
+        "forged-token",
+        RuntimeOptions::default(),
+        config,
+        authenticator,
+    );
 
     run(async {
         let root_client = GrpcClient::connect(&member.address).await;

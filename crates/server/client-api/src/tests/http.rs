@@ -240,8 +240,9 @@ fn cors_preflight_allows_any_origin_by_default() {
 
 #[test]
 fn unlisted_host_gets_misdirected_request_error() {
-    let access = HttpAccessPolicy { hosts: vec!["good".into()], origins: vec!["http://o".into()] };
-    let server = FakeServer::start(ServerConfig { access, ..local_config() });
+    let access_policy =
+        HttpAccessPolicy { hosts: vec!["good".into()], origins: vec!["http://o".into()] };
+    let server = FakeServer::start(ServerConfig { access: access_policy, ..local_config() });
 
     run(async {
         let get_with_host = async |host: &str| {
@@ -319,13 +320,13 @@ fn header_timeout_applies_to_incomplete_headers_but_not_idle_connection() {
         let mut socket = TcpStream::from_std(early_socket.expect("connected")).expect("registered");
         let mut response = [0; 4096];
         for is_split in [false, true] {
-            let start = std::time::Instant::now();
+            let start_time = std::time::Instant::now();
             if is_split {
                 socket.write_all(&request.as_bytes()[..7]).await.expect("sent");
                 socket.write_all(&request.as_bytes()[7..]).await.expect("sent");
             }
 
-            let has_stalled = is_split && start.elapsed() >= header_timeout / 2;
+            let has_stalled = is_split && start_time.elapsed() >= header_timeout / 2;
             let read_len = socket.read(&mut response).await.unwrap_or(0);
             if has_stalled && read_len == 0 {
                 // The test machine paused between the two writes, so a timeout is expected.
@@ -339,10 +340,13 @@ fn header_timeout_applies_to_incomplete_headers_but_not_idle_connection() {
             tokio::time::sleep(header_timeout * 3 / 2).await;
         }
         // An incomplete head closes the connection after the timeout.
-        let start = std::time::Instant::now();
+        let start_time = std::time::Instant::now();
         socket.write_all(&request.as_bytes()[..7]).await.expect("sent");
         assert_eq!(socket.read(&mut response).await.unwrap_or(0), 0, "the connection is closed");
-        assert!(start.elapsed() >= header_timeout / 2, "a new request head gets a fresh timeout");
+        assert!(
+            start_time.elapsed() >= header_timeout / 2,
+            "a new request head gets a fresh timeout"
+        );
     });
 }
 

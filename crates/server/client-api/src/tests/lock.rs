@@ -56,8 +56,8 @@ fn unlock_passes_lock_to_next_waiter_skipping_canceled_ones() {
         canceled_stream.send_reset(h2::Reason::CANCEL);
         wait_for_queue_len(&client, "l/", 2).await;
 
-        let unlock = UnlockRequest { key: first_lock_response.key };
-        let _: UnlockResponse = client.call(UNLOCK, &unlock).await.ok();
+        let unlock_request = UnlockRequest { key: first_lock_response.key };
+        let _: UnlockResponse = client.call(UNLOCK, &unlock_request).await.ok();
         let second_lock_response: LockResponse = read_response(response).await.ok();
         assert_eq!(list_queue_keys(&client, "l/").await, [second_lock_response.key]);
     });
@@ -100,9 +100,9 @@ fn lock_is_reentrant_per_lease_and_requires_live_lease() {
     let member = RealMember::start("lock-session");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let grant = pb::LeaseGrantRequest { ttl: 600, id: 0x7f };
+        let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 0x7f };
         let _: pb::LeaseGrantResponse =
-            client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await.ok();
+            client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await.ok();
 
         let lock = LockRequest { lease: 0x7f, ..lock_request("l") };
         for _ in 0..2 {
@@ -115,18 +115,18 @@ fn lock_is_reentrant_per_lease_and_requires_live_lease() {
         rejection.assert_status(Code::Unknown, "etcdserver: requested lease not found");
 
         // A waiter gets an error if its lease is revoked, which deletes its key.
-        let grant = pb::LeaseGrantRequest { ttl: 600, id: 0x80 };
+        let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 0x80 };
         let _: pb::LeaseGrantResponse =
-            client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await.ok();
+            client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await.ok();
         let (response, mut waiter_stream) = client.open(client.request(LOCK)).await;
         let waiter_request = LockRequest { lease: 0x80, ..lock_request("l") };
         waiter_stream.send_data(grpc_frame(&waiter_request.encode_to_vec()), true).expect("sent");
         wait_for_queue_len(&client, "l/", 2).await;
 
         for id in [0x80, 0x7f] {
-            let revoke = pb::LeaseRevokeRequest { id };
+            let revoke_request = pb::LeaseRevokeRequest { id };
             let _: pb::LeaseRevokeResponse =
-                client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await.ok();
+                client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke_request).await.ok();
         }
         read_response(response).await.assert_status(Code::Unknown, "mutex: session is expired");
         wait_for_queue_len(&client, "l/", 0).await;
@@ -143,13 +143,15 @@ fn canceled_campaign_removes_its_key_and_keeps_leader() {
         let response = client.call(LEADER, &leader_request).await;
         response.assert_status(Code::Unknown, "election: no leader");
 
-        let campaign = CampaignRequest { name, lease: 0, value: "v".into() };
-        let response: CampaignResponse = client.call(CAMPAIGN, &campaign).await.ok();
+        let campaign_request = CampaignRequest { name, lease: 0, value: "v".into() };
+        let response: CampaignResponse = client.call(CAMPAIGN, &campaign_request).await.ok();
         let leader = response.leader.expect("a leader");
         assert_eq!(leader.key, [&b"e/"[..], format!("{:x}", leader.lease).as_bytes()].concat());
 
         let (_canceled_response, mut canceled_stream) = client.open(client.request(CAMPAIGN)).await;
-        canceled_stream.send_data(grpc_frame(&campaign.encode_to_vec()), true).expect("sent");
+        canceled_stream
+            .send_data(grpc_frame(&campaign_request.encode_to_vec()), true)
+            .expect("sent");
         wait_for_queue_len(&client, "e/", 2).await;
 
         canceled_stream.send_reset(h2::Reason::CANCEL);

@@ -81,8 +81,8 @@ fn metrics_count_calls_by_method_and_code() {
 #[test]
 fn metric_families_are_sorted_unique_and_present_at_startup() {
     let server = FakeServer::start_default();
-    let text = run(http_get(&server.address(), "/metrics")).body;
-    let names: Vec<&str> = text
+    let metrics_text = run(http_get(&server.address(), "/metrics")).body;
+    let names: Vec<&str> = metrics_text
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE "))
         .map(|line| line.split(' ').next().unwrap_or(""))

@@ -367,7 +367,7 @@ fn first_raft_request_may_carry_large_snapshot() {
     let peer = PeerListener::start_with(FakeMember::default(), |server| {
         server.with_raft(Arc::new(BodyLengthHandler))
     });
-    let db = vec![7; 70 << 20];
-    let HttpResponse { status, body, .. } = run(peer.send("POST", "/raft/snapshot", &db));
-    assert_eq!((status, body), (200, db.len().to_string().into()));
+    let db_bytes = vec![7; 70 << 20];
+    let HttpResponse { status, body, .. } = run(peer.send("POST", "/raft/snapshot", &db_bytes));
+    assert_eq!((status, body), (200, db_bytes.len().to_string().into()));
 }

@@ -12,19 +12,19 @@ use crate::serve::ApiServer;
 
 #[test]
 fn peer_metrics_include_only_series_with_activity() {
-    let network = Arc::new(NetworkStats::default());
-    let peer = network.for_peer(MemberId(0xb));
+    let network_stats = Arc::new(NetworkStats::default());
+    let peer = network_stats.for_peer(MemberId(0xb));
     peer.active.set(1);
     peer.sent_bytes.inc_by(100);
     peer.round_trip.observe(Duration::from_micros(150));
 
     // A snapshot transfer that is dropped before it finishes counts as a failure.
     drop(peer.snapshots_sent.begin_transfer());
-    network.for_peer(MemberId::NONE).snapshots_received.failures.inc();
+    network_stats.for_peer(MemberId::NONE).snapshots_received.failures.inc();
 
     let server = ApiServer::bind(local_config(), FakeMember::default())
         .expect("bound")
-        .with_network(network);
+        .with_network(network_stats);
     let address = host_port(&server.client_urls()[0]);
     let running_server = server.serve().expect("the server is running");
     let HttpResponse { status, body: text, .. } = run(http_get(&address, "/metrics"));

@@ -183,16 +183,16 @@ fn real_member_serves_put_range_compact_and_delete() {
         let response = client.call(RANGE, &future_range).await;
         response.assert_status(errors::FUTURE_REV.code, errors::FUTURE_REV.message);
 
-        let compact = pb::CompactionRequest { revision: 4, physical: true };
-        let response = client.call("/etcdserverpb.KV/Compact", &compact).await;
+        let compact_request = pb::CompactionRequest { revision: 4, physical: true };
+        let response = client.call("/etcdserverpb.KV/Compact", &compact_request).await;
         let _: pb::CompactionResponse = response.ok();
         let compacted_range = pb::RangeRequest { revision: 3, ..range_all_request() };
         let response = client.call(RANGE, &compacted_range).await;
         response.assert_status(errors::COMPACTED.code, errors::COMPACTED.message);
 
-        let delete =
+        let delete_request =
             pb::DeleteRangeRequest { key: "k0".into(), range_end: "k2".into(), prev_kv: true };
-        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete_request).await;
         let reply: pb::DeleteRangeResponse = response.ok();
         assert_eq!((reply.deleted, reply.prev_kvs.len()), (2, 2));
     });
@@ -203,12 +203,12 @@ fn real_member_serves_write_and_read_only_txns() {
     let member = RealMember::start("real-txn");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let op = |request| pb::RequestOp { request: Some(request) };
+        let to_request_op = |request| pb::RequestOp { request: Some(request) };
 
         let write_txn = pb::TxnRequest {
             success: vec![
-                op(pb::request_op::Request::RequestPut(put_request("k", "v"))),
-                op(pb::request_op::Request::RequestRange(range_all_request())),
+                to_request_op(pb::request_op::Request::RequestPut(put_request("k", "v"))),
+                to_request_op(pb::request_op::Request::RequestRange(range_all_request())),
             ],
             ..Default::default()
         };
@@ -223,7 +223,9 @@ fn real_member_serves_write_and_read_only_txns() {
                 target_union: Some(pb::compare::TargetUnion::Version(1)),
                 ..Default::default()
             }],
-            success: vec![op(pb::request_op::Request::RequestRange(range_all_request()))],
+            success: vec![to_request_op(
+                pb::request_op::Request::RequestRange(range_all_request()),
+            )],
             ..Default::default()
         };
         let reply: pb::TxnResponse = client.call(TXN, &read_txn).await.ok();
@@ -272,8 +274,8 @@ fn real_member_grants_renews_and_revokes_lease() {
     let member = RealMember::start("real-leases");
     run(async {
         let client = GrpcClient::connect(&member.address).await;
-        let grant = pb::LeaseGrantRequest { id: 0, ttl: 60 };
-        let response = client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await;
+        let grant_request = pb::LeaseGrantRequest { id: 0, ttl: 60 };
+        let response = client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await;
         let lease: pb::LeaseGrantResponse = response.ok();
         assert!(lease.id > 0);
         let leased_put = pb::PutRequest { lease: lease.id, ..put_request("k", "v") };
@@ -285,12 +287,12 @@ fn real_member_grants_renews_and_revokes_lease() {
         assert_eq!((ttl_response.granted_ttl, ttl_response.keys.len()), (60, 1));
 
         let request = client.request("/etcdserverpb.Lease/LeaseKeepAlive");
-        let keepalive = pb::LeaseKeepAliveRequest { id: lease.id };
-        let response = client.send(request, grpc_frame(&keepalive.encode_to_vec())).await;
+        let keepalive_request = pb::LeaseKeepAliveRequest { id: lease.id };
+        let response = client.send(request, grpc_frame(&keepalive_request.encode_to_vec())).await;
         assert_eq!(response.ok::<pb::LeaseKeepAliveResponse>().ttl, 60);
 
-        let revoke = pb::LeaseRevokeRequest { id: lease.id };
-        let response = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
+        let revoke_request = pb::LeaseRevokeRequest { id: lease.id };
+        let response = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke_request).await;
         let _: pb::LeaseRevokeResponse = response.ok();
         let reply: pb::RangeResponse = client.call(RANGE, &range_all_request()).await.ok();
         assert_eq!(reply.count, 0);
@@ -324,18 +326,18 @@ fn real_member_serves_maintenance_calls() {
         let path = "/etcdserverpb.Maintenance/Snapshot";
         let response = client.call(path, &pb::SnapshotRequest {}).await;
         assert_eq!((response.code, response.text.as_str()), (0, ""));
-        let mut db = Vec::new();
+        let mut db_bytes = Vec::new();
         for message in &response.messages {
             let chunk = pb::SnapshotResponse::decode(message.clone()).expect("a blob");
-            db.extend_from_slice(&chunk.blob);
+            db_bytes.extend_from_slice(&chunk.blob);
         }
-        let checksum = db.split_off(db.len() - 32);
-        assert_eq!(checksum, Sha256::digest(&db)[..]);
-        assert!(db.len().is_multiple_of(4096), "whole pages");
+        let checksum = db_bytes.split_off(db_bytes.len() - 32);
+        assert_eq!(checksum, Sha256::digest(&db_bytes)[..]);
+        assert!(db_bytes.len().is_multiple_of(4096), "whole pages");
 
-        let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
+        let alarm_request = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
         let path = "/etcdserverpb.Maintenance/Alarm";
-        let alarm_response: pb::AlarmResponse = client.call(path, &alarm).await.ok();
+        let alarm_response: pb::AlarmResponse = client.call(path, &alarm_request).await.ok();
         assert_eq!(alarm_response.alarms.len(), 1);
 
         let HttpResponse { status, body, .. } = http_get(&member.address, "/health").await;

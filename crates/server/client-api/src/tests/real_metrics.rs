@@ -243,18 +243,19 @@ async fn run_workload_and_check_metrics(member: &RealMember) {
 
     assert_eq!(http_get(address, "/health").await.status, 200);
     http_get(address, "/readyz").await;
-    let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
-    let _: pb::AlarmResponse = client.call("/etcdserverpb.Maintenance/Alarm", &alarm).await.ok();
+    let alarm_request = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
+    let _: pb::AlarmResponse =
+        client.call("/etcdserverpb.Maintenance/Alarm", &alarm_request).await.ok();
     assert_eq!(http_get(address, "/health").await.status, 503);
 
     // Poll, because Raft snapshots, backend commits and some counters are asynchronous.
-    let start = Instant::now();
+    let start_time = Instant::now();
     loop {
         let mismatches = find_mismatches(&http_get(address, "/metrics").await.body);
         if mismatches.is_empty() {
             return;
         }
-        assert!(start.elapsed() < TIMEOUT / 2, "{}", mismatches.join("\n"));
+        assert!(start_time.elapsed() < TIMEOUT / 2, "{}", mismatches.join("\n"));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -295,32 +296,32 @@ async fn exercise_kv(client: &GrpcClient) {
     let _: pb::RangeResponse =
         client.call("/etcdserverpb.KV/Range", &range_all_request()).await.ok();
 
-    let op = |request| pb::RequestOp { request: Some(request) };
+    let to_request_op = |request| pb::RequestOp { request: Some(request) };
     let txn = pb::TxnRequest {
         success: vec![
-            op(pb::request_op::Request::RequestPut(put_request("t1", "v"))),
-            op(pb::request_op::Request::RequestPut(put_request("t2", "v"))),
-            op(pb::request_op::Request::RequestRange(range_all_request())),
+            to_request_op(pb::request_op::Request::RequestPut(put_request("t1", "v"))),
+            to_request_op(pb::request_op::Request::RequestPut(put_request("t2", "v"))),
+            to_request_op(pb::request_op::Request::RequestRange(range_all_request())),
         ],
         ..Default::default()
     };
     let _: pb::TxnResponse = client.call("/etcdserverpb.KV/Txn", &txn).await.ok();
 
-    let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
-    let response = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+    let delete_request = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
+    let response = client.call("/etcdserverpb.KV/DeleteRange", &delete_request).await;
     let delete_response: pb::DeleteRangeResponse = response.ok();
 
     let revision = delete_response.header.expect("a header").revision;
-    let compact = pb::CompactionRequest { revision, physical: true };
-    let response = client.call("/etcdserverpb.KV/Compact", &compact).await;
+    let compact_request = pb::CompactionRequest { revision, physical: true };
+    let response = client.call("/etcdserverpb.KV/Compact", &compact_request).await;
     let _: pb::CompactionResponse = response.ok();
 }
 
 /// Renews one lease, revokes one, and lets one expire with its key.
 async fn exercise_leases(client: &GrpcClient, member: &RealMember) {
     let grant_lease = async |id, ttl| {
-        let grant = pb::LeaseGrantRequest { id, ttl };
-        let response = client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await;
+        let grant_request = pb::LeaseGrantRequest { id, ttl };
+        let response = client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await;
         let _: pb::LeaseGrantResponse = response.ok();
     };
     grant_lease(1, 600).await;
@@ -330,12 +331,12 @@ async fn exercise_leases(client: &GrpcClient, member: &RealMember) {
     let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &leased_put).await.ok();
 
     let request = client.request("/etcdserverpb.Lease/LeaseKeepAlive");
-    let keepalive = pb::LeaseKeepAliveRequest { id: 1 };
-    let response = client.send(request, grpc_frame(&keepalive.encode_to_vec())).await;
+    let keepalive_request = pb::LeaseKeepAliveRequest { id: 1 };
+    let response = client.send(request, grpc_frame(&keepalive_request.encode_to_vec())).await;
     let _: pb::LeaseKeepAliveResponse = response.ok();
 
-    let revoke = pb::LeaseRevokeRequest { id: 2 };
-    let response = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
+    let revoke_request = pb::LeaseRevokeRequest { id: 2 };
+    let response = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke_request).await;
     let _: pb::LeaseRevokeResponse = response.ok();
 
     member.advance_clock(Duration::from_secs(300));
@@ -347,11 +348,12 @@ async fn exercise_leases(client: &GrpcClient, member: &RealMember) {
 
 async fn exercise_maintenance(client: &GrpcClient) {
     let method_path = |name: &str| format!("/etcdserverpb.Maintenance/{name}");
-    let hash = pb::HashKvRequest { revision: 0 };
-    let _: pb::HashKvResponse = client.call(&method_path("HashKV"), &hash).await.ok();
+    let hash_request = pb::HashKvRequest { revision: 0 };
+    let _: pb::HashKvResponse = client.call(&method_path("HashKV"), &hash_request).await.ok();
     let _: pb::HashResponse = client.call(&method_path("Hash"), &pb::HashRequest {}).await.ok();
-    let defragment = pb::DefragmentRequest {};
-    let _: pb::DefragmentResponse = client.call(&method_path("Defragment"), &defragment).await.ok();
+    let defragment_request = pb::DefragmentRequest {};
+    let _: pb::DefragmentResponse =
+        client.call(&method_path("Defragment"), &defragment_request).await.ok();
     let response = client.call(&method_path("Snapshot"), &pb::SnapshotRequest {}).await;
     assert_eq!((response.code, response.text.as_str()), (0, ""));
 }

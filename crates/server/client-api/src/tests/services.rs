@@ -81,8 +81,8 @@ fn member_errors_keep_their_code_and_message() {
     let server = FakeServer::start_default();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        let compact = pb::CompactionRequest { revision: 1, physical: false };
-        let response = client.call("/etcdserverpb.KV/Compact", &compact).await;
+        let compact_request = pb::CompactionRequest { revision: 1, physical: false };
+        let response = client.call("/etcdserverpb.KV/Compact", &compact_request).await;
         assert_error(&response, errors::COMPACTED);
 
         let response =
@@ -112,8 +112,8 @@ fn exceeded_quota_rejects_put_and_raises_nospace_alarm() {
         assert_eq!((alarms.len(), alarms[0].member_id, alarms[0].alarm), (1, MEMBER_ID, 1));
 
         // Deletions are allowed, because they free space.
-        let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        let delete_request = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
+        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete_request).await;
         let _: pb::DeleteRangeResponse = response.ok();
     });
 }
@@ -134,15 +134,18 @@ fn puts_and_lease_grants_are_rejected_only_if_cluster_depends_on_full_disk() {
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
 
         *server.member.state.disk_state.lock() = DiskState::FullAndNeeded;
-        let text = "etcdserver: no space left on device: the disk of a member is full";
-        let disk_full_error = errors::EtcdError { message: text, ..errors::NO_SPACE };
+        let expected_message = "etcdserver: no space left on device: the disk of a member is full";
+        let disk_full_error = errors::EtcdError { message: expected_message, ..errors::NO_SPACE };
         assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, disk_full_error);
-        let grant = pb::LeaseGrantRequest { ttl: 60, ..Default::default() };
-        assert_error(&client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await, disk_full_error);
+        let grant_request = pb::LeaseGrantRequest { ttl: 60, ..Default::default() };
+        assert_error(
+            &client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await,
+            disk_full_error,
+        );
         assert!(server.member.state.alarms.lock().is_empty());
 
-        let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        let delete_request = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
+        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete_request).await;
         let _: pb::DeleteRangeResponse = response.ok();
     });
 }
@@ -367,8 +370,8 @@ fn range_stream_rejects_custom_sort_order() {
             ..Default::default()
         };
         let response = client.call("/etcdserverpb.KV/RangeStream", &sorted_range).await;
-        let text = "RangeStream does not support custom sort orders";
-        response.assert_status(Code::Unimplemented, text);
+        let expected_message = "RangeStream does not support custom sort orders";
+        response.assert_status(Code::Unimplemented, expected_message);
     });
 }
 
@@ -451,9 +454,9 @@ fn downgrade_rejects_malformed_or_unsupported_version() {
 #[test]
 fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
     const RANGE: &str = "/etcdserverpb.KV/Range";
-    let budget = std::sync::Arc::new(MemoryBudget::new(256 << 20));
+    let memory_budget = std::sync::Arc::new(MemoryBudget::new(256 << 20));
     let server = FakeServer::start(crate::ServerConfig {
-        budget: budget.clone(),
+        budget: memory_budget.clone(),
         ..super::fake::local_config()
     });
     let state = &server.member.state;
@@ -474,7 +477,7 @@ fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
             hanging_calls.spawn(async move { client.call(RANGE, &hanging_range).await.code });
         }
         wait_until(|| state.hung_handlers.load(Ordering::SeqCst) == 7).await;
-        wait_until(|| budget.waiter_count(MemoryAccount::Requests) == 13).await;
+        wait_until(|| memory_budget.waiter_count(MemoryAccount::Requests) == 13).await;
 
         let _: pb::RangeResponse = client.call(RANGE, &small_range).await.ok();
 

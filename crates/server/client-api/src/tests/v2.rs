@@ -274,13 +274,13 @@ fn v2_ttl_expires_directory_with_its_children() {
     let member = start_v2_member("v2-ttl");
     run(async {
         let call_v2 = async |line: &str| call_v2(&member.address, line).await;
-        let start = Instant::now();
+        let start_time = Instant::now();
 
         // A response reports the remaining TTL, rounded up to whole seconds.
         let assert_ttl = |response: &Value, ttl: u64| {
             let remaining_secs = response["node"]["ttl"].as_u64().expect("a TTL");
             assert!(
-                remaining_secs <= ttl && remaining_secs + start.elapsed().as_secs() >= ttl,
+                remaining_secs <= ttl && remaining_secs + start_time.elapsed().as_secs() >= ttl,
                 "{response}"
             );
         };

@@ -44,12 +44,12 @@ impl AuditFixture {
         let settings = AuditLogSettings { path: path.clone(), rotation: None, policy };
         let audit_log = AuditLog::start(settings).expect("started");
 
-        let login = LoginAuthenticator::new(4);
+        let authenticator = LoginAuthenticator::new(4);
         let member = RealMember::start_with_audit_log(
             name,
             RuntimeOptions::default(),
             local_config(),
-            login,
+            authenticator,
             Some(audit_log.clone()),
         );
         AuditFixture { member, audit_log, path }
@@ -127,21 +127,25 @@ fn secret_value() -> Bytes {
 /// Returns a transaction with secrets in place of all values, two levels deep.
 fn txn_with_secrets() -> pb::TxnRequest {
     use pb::request_op::Request as Op;
-    let op = |op| pb::RequestOp { request: Some(op) };
+    let to_request_op = |to_request_op| pb::RequestOp { request: Some(to_request_op) };
     let value = pb::compare::TargetUnion::Value(secret_value());
     let target = pb::compare::CompareTarget::Value.into();
     let compare =
         pb::Compare { key: "c".into(), target, target_union: Some(value), ..Default::default() };
-    let delete = pb::DeleteRangeRequest { key: "d".into(), range_end: "e".into(), prev_kv: true };
+    let delete_request =
+        pb::DeleteRangeRequest { key: "d".into(), range_end: "e".into(), prev_kv: true };
 
     let nested_txn = pb::TxnRequest {
-        success: vec![op(Op::RequestPut(put_request("inner", SECRET)))],
+        success: vec![to_request_op(Op::RequestPut(put_request("inner", SECRET)))],
         ..Default::default()
     };
     pb::TxnRequest {
         compare: vec![compare],
-        success: vec![op(Op::RequestPut(put_request("p", SECRET))), op(Op::RequestTxn(nested_txn))],
-        failure: vec![op(Op::RequestDeleteRange(delete))],
+        success: vec![
+            to_request_op(Op::RequestPut(put_request("p", SECRET))),
+            to_request_op(Op::RequestTxn(nested_txn)),
+        ],
+        failure: vec![to_request_op(Op::RequestDeleteRange(delete_request))],
     }
 }
 
@@ -179,8 +183,9 @@ fn audit_log_omits_values_passwords_and_tokens() {
         call_with_token(&client, "", "/etcdserverpb.Auth/Authenticate", &login).await;
         call_with_token(&client, SECRET, "/etcdserverpb.KV/Put", &put_request("p", SECRET)).await;
 
-        let campaign = CampaignRequest { name: "n".into(), lease: 0, value: secret_value() };
-        call_with_token(&client, "", "/v3electionpb.Election/Campaign", &campaign).await;
+        let campaign_request =
+            CampaignRequest { name: "n".into(), lease: 0, value: secret_value() };
+        call_with_token(&client, "", "/v3electionpb.Election/Campaign", &campaign_request).await;
 
         // A malformed request may also contain a value, so its content is not recorded.
         send_with_token(
@@ -311,8 +316,11 @@ fn full_audit_log_does_not_delay_cleanup_of_canceled_lock() {
 
         // Use long leases: a default lease could expire and delete the key by itself.
         for id in [1, 2] {
-            let grant = pb::LeaseGrantRequest { id, ttl: 9_000 };
-            assert_eq!(client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await.text, "");
+            let grant_request = pb::LeaseGrantRequest { id, ttl: 9_000 };
+            assert_eq!(
+                client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await.text,
+                ""
+            );
         }
 
         let lock_request =

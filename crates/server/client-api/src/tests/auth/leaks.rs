@@ -90,9 +90,10 @@ fn lease_time_to_live_hides_keys_attached_after_permission_check() {
     run(async {
         let client = GrpcClient::connect(&member.address).await;
         let AuthTokens { root_token, user_token } = create_write_only_user(&client).await;
-        let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
+        let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 7 };
         let response =
-            call_with_token(&client, &root_token, "/etcdserverpb.Lease/LeaseGrant", &grant).await;
+            call_with_token(&client, &root_token, "/etcdserverpb.Lease/LeaseGrant", &grant_request)
+                .await;
         let lease = response.ok::<pb::LeaseGrantResponse>().id;
 
         let toggle_attachment = async {

@@ -249,8 +249,8 @@ impl MatrixFixture {
         // Invalidate two tokens, by deleting one user and changing another's password.
         let deleted_user_token = log_in(&client, "gone").await;
         let old_password_token = log_in(&client, "changed").await;
-        let delete = pb::AuthUserDeleteRequest { name: "gone".into() };
-        call_auth(&client, &root_token, "UserDelete", &delete).await;
+        let delete_request = pb::AuthUserDeleteRequest { name: "gone".into() };
+        call_auth(&client, &root_token, "UserDelete", &delete_request).await;
         let change_password = pb::AuthUserChangePasswordRequest {
             name: "changed".into(),
             password: "other".into(),
@@ -258,11 +258,12 @@ impl MatrixFixture {
         };
         call_auth(&client, &root_token, "UserChangePassword", &change_password).await;
 
-        let grant = pb::LeaseGrantRequest { ttl: 600, id: 0 };
+        let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 0 };
         let response =
-            call_with_token(&client, &root_token, "/etcdserverpb.Lease/LeaseGrant", &grant).await;
-        let lease = response.ok::<pb::LeaseGrantResponse>().id;
-        let leased_put = pb::PutRequest { lease, ..put_request("secret", "v") };
+            call_with_token(&client, &root_token, "/etcdserverpb.Lease/LeaseGrant", &grant_request)
+                .await;
+        let lease_id = response.ok::<pb::LeaseGrantResponse>().id;
+        let leased_put = pb::PutRequest { lease: lease_id, ..put_request("secret", "v") };
         let _: pb::PutResponse =
             call_with_token(&client, &root_token, "/etcdserverpb.KV/Put", &leased_put).await.ok();
 
@@ -292,7 +293,7 @@ impl MatrixFixture {
         }
 
         callers.sort_by_key(|caller| caller.is_root);
-        (callers, lease)
+        (callers, lease_id)
     }
 }
 

@@ -121,12 +121,12 @@ impl PermissionModel {
         if !self.grants.is_empty() && (self.grants.len() > 12 || rng.next_below(3) == 0) {
             let index = rng.next_below(self.grants.len() as u64) as usize;
             let RangeAccess { key, range_end, .. } = self.grants.swap_remove(index);
-            let revoke = pb::AuthRoleRevokePermissionRequest {
+            let revoke_request = pb::AuthRoleRevokePermissionRequest {
                 role: "r".into(),
                 key: key.into(),
                 range_end: range_end.into(),
             };
-            call_auth(client, root_token, "RoleRevokePermission", &revoke).await;
+            call_auth(client, root_token, "RoleRevokePermission", &revoke_request).await;
             return;
         }
 
@@ -165,7 +165,8 @@ fn generate_request(rng: &mut KeyGenerator) -> GeneratedRequest {
         ..Default::default()
     };
     let prev_kv = rng.next_below(2) == 0;
-    let delete = pb::DeleteRangeRequest { key: to_bytes(&key), range_end: to_bytes(&end), prev_kv };
+    let delete_request =
+        pb::DeleteRangeRequest { key: to_bytes(&key), range_end: to_bytes(&end), prev_kv };
 
     let mut required_access = vec![write_access];
     if prev_kv {
@@ -175,7 +176,7 @@ fn generate_request(rng: &mut KeyGenerator) -> GeneratedRequest {
     let (path, message, required_access) = match rng.next_below(5) {
         0 => ("/etcdserverpb.KV/Range", range.encode_to_vec(), vec![read_access]),
         1 => ("/etcdserverpb.KV/RangeStream", range.encode_to_vec(), vec![read_access]),
-        2 => ("/etcdserverpb.KV/DeleteRange", delete.encode_to_vec(), required_access),
+        2 => ("/etcdserverpb.KV/DeleteRange", delete_request.encode_to_vec(), required_access),
         3 => {
             let put = pb::PutRequest { prev_kv, ..put_request(&key, "v") };
 
@@ -188,7 +189,7 @@ fn generate_request(rng: &mut KeyGenerator) -> GeneratedRequest {
         _ if rng.next_below(2) == 0 => {
             return wrap_in_txns(rng, Op::RequestRange(range), vec![read_access]);
         }
-        _ => return wrap_in_txns(rng, Op::RequestDeleteRange(delete), required_access),
+        _ => return wrap_in_txns(rng, Op::RequestDeleteRange(delete_request), required_access),
     };
     GeneratedRequest { path, message, required_access }
 }

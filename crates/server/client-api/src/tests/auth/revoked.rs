@@ -55,8 +55,8 @@ async fn create_bob(client: &GrpcClient) -> AuthTokens {
 }
 
 async fn revoke_role_b(client: &GrpcClient, root_token: &str) {
-    let revoke = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "b".into() };
-    call_auth(client, root_token, "UserRevokeRole", &revoke).await;
+    let revoke_request = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "b".into() };
+    call_auth(client, root_token, "UserRevokeRole", &revoke_request).await;
 }
 
 #[test]
@@ -113,8 +113,8 @@ fn password_change_and_user_deletion_close_streams() {
         keepalive.send(&pb::LeaseKeepAliveRequest { id: 77 }.encode_to_vec());
         with_timeout(keepalive.next()).await.expect("a response for the unknown lease");
 
-        let delete = pb::AuthUserDeleteRequest { name: "bob".into() };
-        call_auth(&client, &root_token, "UserDelete", &delete).await;
+        let delete_request = pb::AuthUserDeleteRequest { name: "bob".into() };
+        call_auth(&client, &root_token, "UserDelete", &delete_request).await;
         assert_eq!(with_timeout(watch.wait_for_status()).await, INVALID_AUTH_TOKEN.message);
         assert_eq!(with_timeout(keepalive.wait_for_status()).await, INVALID_AUTH_TOKEN.message);
 
@@ -135,9 +135,10 @@ fn keepalive_stream_closes_when_user_loses_access_to_lease_key() {
     run(async {
         let client = GrpcClient::connect(&member.address).await;
         let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
-        let grant = pb::LeaseGrantRequest { ttl: 600, id: 9 };
+        let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 9 };
         let response =
-            call_with_token(&client, &bob_token, "/etcdserverpb.Lease/LeaseGrant", &grant).await;
+            call_with_token(&client, &bob_token, "/etcdserverpb.Lease/LeaseGrant", &grant_request)
+                .await;
         assert_eq!(response.code, 0);
         let leased_put = pb::PutRequest { lease: 9, ..put_request("b", "v") };
         let _: pb::PutResponse =
@@ -357,8 +358,9 @@ fn lagging_member_serves_reads_for_valid_users() {
             ..Default::default()
         };
         call_auth(&client, &root_token, "UserAdd", &add_request).await;
-        let grant = pb::AuthUserGrantRoleRequest { user: "eve".into(), role: "root".into() };
-        call_auth(&client, &root_token, "UserGrantRole", &grant).await;
+        let grant_request =
+            pb::AuthUserGrantRoleRequest { user: "eve".into(), role: "root".into() };
+        call_auth(&client, &root_token, "UserGrantRole", &grant_request).await;
 
         let client = GrpcClient::connect(&lagging_server.address()).await;
         let state = &lagging_server.member.state;

@@ -290,12 +290,12 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
     };
     let mut tls_settings = write_cert_files(&dir, &issue_cert_until(2031));
     tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
-    let expiry = Arc::clone(&tls_settings.expiry);
+    let expiry_tracker = Arc::clone(&tls_settings.expiry);
     let server = FakeServer::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         metrics_urls: vec!["http://127.0.0.1:0".into()],
         client_tls: Some(tls_settings.clone()),
-        expiry: Arc::clone(&expiry),
+        expiry: Arc::clone(&expiry_tracker),
         shards: 1,
         ..ServerConfig::default()
     });
@@ -311,11 +311,14 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
     run(async {
         let fetch_metrics =
             async || http_get(&host_port(&server.metrics_urls[0]), "/metrics").await.body;
-        let text = fetch_metrics().await;
+        let metrics_text = fetch_metrics().await;
         let expiry_line = format_expiry_line(&tls_settings.cert_file, "certificate", "1924992000");
-        assert!(text.contains(&expiry_line), "no {expiry_line} in {text}");
-        assert!(text.contains("what=\"authority\""), "{text}");
-        assert!(text.contains("mainstay_tls_reload_failures_total{side=\"client\"} 0\n"), "{text}");
+        assert!(metrics_text.contains(&expiry_line), "no {expiry_line} in {metrics_text}");
+        assert!(metrics_text.contains("what=\"authority\""), "{metrics_text}");
+        assert!(
+            metrics_text.contains("mainstay_tls_reload_failures_total{side=\"client\"} 0\n"),
+            "{metrics_text}"
+        );
 
         let renewed_cert = issue_cert_until(2032);
         super::write_cert_files(&dir, &renewed_cert);
@@ -325,7 +328,7 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
         let is_certificate =
             |entry: &mainstay_tls::TlsFileExpiry| entry.material == TlsMaterial::Certificate;
         wait_until(|| {
-            expiry
+            expiry_tracker
                 .entries()
                 .iter()
                 .any(|entry| is_certificate(entry) && entry.expires_at == renewed_expiry)
@@ -333,15 +336,15 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
         .await;
 
         // The server may have seen the new certificate before its key, which counts as a failure.
-        let failures_before = expiry.reload_failures()[0].1;
+        let failures_before = expiry_tracker.reload_failures()[0].1;
         replace_file(&dir, "key.pem", "no key");
-        wait_until(|| expiry.reload_failures() == [("client", failures_before + 1)]).await;
+        wait_until(|| expiry_tracker.reload_failures() == [("client", failures_before + 1)]).await;
         let line = format!(
             "mainstay_tls_reload_failures_total{{side=\"client\"}} {}\n",
             failures_before + 1
         );
-        let text = fetch_metrics().await;
-        assert!(text.contains(&line), "{text}");
+        let metrics_text = fetch_metrics().await;
+        assert!(metrics_text.contains(&line), "{metrics_text}");
     });
 
     std::fs::remove_dir_all(&dir).expect("removed");

@@ -347,15 +347,16 @@ fn ca_params() -> CertificateParams {
 fn overdue_crl_stays_in_effect() {
     let fixture = CrlFixture::new("crl-overdue");
     fixture.write_crl(&build_crl_until(&fixture.authority, &SERIALS[..1], 2021));
-    let expiry = Arc::<TlsExpiryTracker>::default();
-    let tls_settings = TlsSettings { expiry: Arc::clone(&expiry), ..fixture.tls_settings.clone() };
+    let expiry_tracker = Arc::<TlsExpiryTracker>::default();
+    let tls_settings =
+        TlsSettings { expiry: Arc::clone(&expiry_tracker), ..fixture.tls_settings.clone() };
     let server = start_tls_server(tls_settings);
 
     run(async {
         assert_eq!(fixture.probe_rejections(&server.address()).await, [true, false]);
     });
 
-    let entries = expiry.entries();
+    let entries = expiry_tracker.entries();
     let crl_entry = entries
         .iter()
         .find(|entry| entry.material == TlsMaterial::Revocations)
