@@ -1,4 +1,7 @@
 //! The `archive` subcommands, which read a continuous backup (docs/archive.md).
+//!
+//! An archive consists of numbered timelines. Each timeline is one history of a cluster: base
+//! snapshots ("bases"), and the log entries that are replayed on top of them.
 
 mod changes;
 mod reader;
@@ -185,20 +188,20 @@ fn verify_timeline(
         warn(format_args!("the result could not be recorded in the archive: {error}"));
     }
 
-    let number = timeline.listing.number;
-    let end = report.end;
+    let timeline_number = timeline.listing.number;
+    let end_position = report.end;
     let restore_time_ms = report.verification.duration_ms;
-    let time = format_time(end.time);
+    let time = format_time(end_position.time);
     let bases_compared = report.bases_compared;
     let text = format!(
-        "timeline {number} restores to revision {} of {time}, in {}\nbases that match the \
+        "timeline {timeline_number} restores to revision {} of {time}, in {}\nbases that match the \
          replay from the previous base: {bases_compared}",
-        end.revision,
+        end_position.revision,
         format_duration(Duration::from_millis(restore_time_ms)),
     );
     let json = JsonObjectBuilder::default()
-        .number("timeline", number)
-        .number("revision", end.revision)
+        .number("timeline", timeline_number)
+        .number("revision", end_position.revision)
         .text("time", &time)
         .number("basesCompared", bases_compared as u64)
         .number("restoreMilliseconds", restore_time_ms);
@@ -206,13 +209,13 @@ fn verify_timeline(
 
     let default_max_age_secs = args.source.timeline.map_or(ARCHIVE_LAG_SECONDS_MAX, |_| 0);
     let max_age = args.max_age.unwrap_or(Duration::from_secs(default_max_age_secs));
-    let complete_until = timeline.last_object.complete_until();
-    let age = start_time.saturating_sub(Duration::from_millis(complete_until));
+    let complete_until_ms = timeline.last_object.complete_until();
+    let age = start_time.saturating_sub(Duration::from_millis(complete_until_ms));
     ensure!(
         max_age.is_zero() || age <= max_age,
         "the archive may be missing all writes since {}: check the members' logs. If the \
          cluster is stopped, pass --max-age=0",
-        format_time(complete_until)
+        format_time(complete_until_ms)
     );
     ensure!(
         report.locked_errors.is_empty(),
@@ -236,14 +239,15 @@ fn prune_timeline(args: &ArchivePruneArgs, context: &mut EtcdutlContext<'_>) -> 
     );
 
     if args.apply && !args.force {
-        check_successor(&archive, number).with_context(|| {
+        check_newer_timeline_readable(&archive, number).with_context(|| {
             format!("timeline {number} may be the last usable backup, so nothing was deleted")
         })?;
     }
 
-    let count = objects.len();
+    let object_count = objects.len();
     let total_bytes = objects.iter().map(|object| object.bytes).sum();
-    let summary = format!("timeline {number}: {count} objects, {}", format_bytes(total_bytes));
+    let summary =
+        format!("timeline {number}: {object_count} objects, {}", format_bytes(total_bytes));
     let text = if args.apply {
         for object in &objects {
             archive.delete(&object.name)?;
@@ -255,14 +259,18 @@ fn prune_timeline(args: &ArchivePruneArgs, context: &mut EtcdutlContext<'_>) -> 
              (pass --apply)"
         )
     };
-    let json =
-        JsonObjectBuilder::default().number("objects", count as u64).number("bytes", total_bytes);
+    let json = JsonObjectBuilder::default()
+        .number("objects", object_count as u64)
+        .number("bytes", total_bytes);
     print_result(context, json.opt_bool("deleted", args.apply), &text);
     Ok(())
 }
 
 /// Checks that a timeline at least as recent as `pruned_number` exists and can be read back.
-fn check_successor(archive: &mainstay_archive::Archive, pruned_number: u32) -> anyhow::Result<()> {
+fn check_newer_timeline_readable(
+    archive: &mainstay_archive::Archive,
+    pruned_number: u32,
+) -> anyhow::Result<()> {
     let successor = archive
         .timelines()?
         .into_iter()

@@ -17,8 +17,9 @@ pub(crate) struct RaftConfiguration {
 }
 
 impl RaftConfiguration {
-    /// Returns the configuration at `mark` or at the database's applied index, whichever is newer.
-    /// `entries` are the log entries after `mark`.
+    /// Returns the configuration at `snapshot_record` or at the database's applied index, whichever
+    /// is newer.
+    /// `entries` are the log entries after `snapshot_record`.
     ///
     /// The `confState` row cannot be used, because after a restore it still describes the old
     /// cluster. The member rows are reliable only since etcd 3.6.
@@ -26,19 +27,19 @@ impl RaftConfiguration {
         context: &EtcdutlContext<'_>,
         dir: &DataDir,
         db: &DbState,
-        mark: &SnapshotMark,
+        snapshot_record: &SnapshotMark,
         entries: &[Entry],
     ) -> Result<RaftConfiguration, EtcdutlFailure> {
-        let index = db.applied_index.max(mark.index.0);
+        let index = db.applied_index.max(snapshot_record.index.0);
         let (voters, learners) = if db.storage_version.is_some() && db.applied_index == index {
             (db.membership.voters(), db.membership.learners())
         } else {
-            let mark_config = RaftConfiguration::at_mark(context, dir, mark)?;
-            let (voters, learners) = mark_config.members_after(entries, index)?;
+            let snapshot_config = RaftConfiguration::at_snapshot(context, dir, snapshot_record)?;
+            let (voters, learners) = snapshot_config.members_after(entries, index)?;
 
             // If a member has no row, the entry that added it was rejected.
             let ConfState { voters: old_voters, learners: old_learners, .. } =
-                &mark_config.conf_state;
+                &snapshot_config.conf_state;
             let is_known_member = |id: &MemberId| {
                 db.mentions_member(*id) || old_voters.contains(id) || old_learners.contains(id)
             };
@@ -52,21 +53,22 @@ impl RaftConfiguration {
         })
     }
 
-    fn at_mark(
+    fn at_snapshot(
         context: &EtcdutlContext<'_>,
         dir: &DataDir,
-        mark: &SnapshotMark,
+        snapshot_record: &SnapshotMark,
     ) -> Result<RaftConfiguration, EtcdutlFailure> {
-        let conf_state = match &mark.conf_state {
+        let conf_state = match &snapshot_record.conf_state {
             Some(conf_state) => conf_state.clone(),
-            None if mark.index.0 == 0 => ConfState::default(),
+            None if snapshot_record.index.0 == 0 => ConfState::default(),
             // etcd 3.4 stores the configuration only in the `.snap` file, not in the WAL.
             None => {
-                let name = snap::SnapName { term: mark.term, index: mark.index };
+                let name =
+                    snap::SnapName { term: snapshot_record.term, index: snapshot_record.index };
                 snap::load(&*context.disk, &dir.snap, name).map_err(to_failure)?.conf_state
             }
         };
-        Ok(RaftConfiguration { conf_state, index: mark.index.0 })
+        Ok(RaftConfiguration { conf_state, index: snapshot_record.index.0 })
     }
 
     /// Returns the voters and the learners after applying the entries up to `last_index`.

@@ -23,7 +23,8 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a lock before logging a message.
 const LOCK_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns whether a database at `applied_index` is too old for a log that starts at `mark`.
+/// Returns whether a database at `applied_index` is too old for a log that starts at
+/// `snapshot_record`.
 ///
 /// It is not too old if the database from a leader's snapshot is waiting next to it, because the
 /// member installs that one at startup.
@@ -31,19 +32,19 @@ pub(crate) fn is_db_older_than_log(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
     applied_index: u64,
-    mark: &SnapshotMark,
+    snapshot_record: &SnapshotMark,
 ) -> bool {
-    applied_index < mark.index.0
-        && matches!(context.disk.metadata(&dir.received_db(mark.index)), Ok(None))
+    applied_index < snapshot_record.index.0
+        && matches!(context.disk.metadata(&dir.received_db(snapshot_record.index)), Ok(None))
 }
 
 /// Returns the newest valid snapshot record, or the beginning of the log.
-pub(crate) fn read_newest_mark(
+pub(crate) fn read_newest_snapshot_record(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
 ) -> Result<SnapshotMark, EtcdutlFailure> {
-    let marks = valid_snapshots(&*context.disk, &dir.wal).map_err(to_failure)?;
-    Ok(marks.into_iter().max_by_key(|mark| mark.index).unwrap_or_default())
+    let snapshot_records = valid_snapshots(&*context.disk, &dir.wal).map_err(to_failure)?;
+    Ok(snapshot_records.into_iter().max_by_key(|record| record.index).unwrap_or_default())
 }
 
 /// Wraps an error or a message in a failure with exit code 1.

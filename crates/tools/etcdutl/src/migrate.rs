@@ -12,8 +12,8 @@ use mainstay_types::{ETCD_VERSION, Version};
 
 use crate::configuration::RaftConfiguration;
 use crate::data_dir::{
-    DataDir, lock_db, open_db, open_member_db_for_changes, read_newest_mark, reject_arguments,
-    to_failure,
+    DataDir, lock_db, open_db, open_member_db_for_changes, read_newest_snapshot_record,
+    reject_arguments, to_failure,
 };
 use crate::{EtcdutlContext, EtcdutlFailure};
 
@@ -155,9 +155,11 @@ fn check_upgrade(
     }
 
     let db = crate::repair::read_db_state(context, dir)?;
-    let mark = read_newest_mark(context, dir)?;
-    let entries = mainstay_wal::read(&*context.disk, &dir.wal, &mark).map_err(to_failure)?.entries;
-    let conf_state = RaftConfiguration::read(context, dir, &db, &mark, &entries)?.conf_state;
+    let snapshot_record = read_newest_snapshot_record(context, dir)?;
+    let entries =
+        mainstay_wal::read(&*context.disk, &dir.wal, &snapshot_record).map_err(to_failure)?.entries;
+    let conf_state =
+        RaftConfiguration::read(context, dir, &db, &snapshot_record, &entries)?.conf_state;
 
     if conf_state.voters != db.membership.voters()
         || conf_state.learners != db.membership.learners()
@@ -192,10 +194,10 @@ fn min_version_for_log(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
 ) -> Result<Option<Version>, EtcdutlFailure> {
-    let mark = read_newest_mark(context, dir).map_err(|error| {
+    let snapshot_record = read_newest_snapshot_record(context, dir).map_err(|error| {
         to_failure(format!("failed to get the lastest snapshot: {}", error.message))
     })?;
-    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &mark)
+    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &snapshot_record)
         .map_err(|error| to_failure(format!("failed to read wal: {error}")))?;
 
     let mut required_version = None;

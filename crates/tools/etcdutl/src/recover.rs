@@ -23,7 +23,8 @@ use mainstay_wal::SnapshotMark;
 
 use crate::configuration::RaftConfiguration;
 use crate::data_dir::{
-    DataDir, is_db_older_than_log, lock_db, lock_wal, open_member_db, read_newest_mark, to_failure,
+    DataDir, is_db_older_than_log, lock_db, lock_wal, open_member_db, read_newest_snapshot_record,
+    to_failure,
 };
 use crate::repair::read_db_state;
 use crate::{EtcdutlContext, EtcdutlFailure, hashkv};
@@ -36,7 +37,8 @@ struct Survivor {
     name: String,
     cluster: ClusterId,
     hard_state: HardState,
-    mark: SnapshotMark,
+    /// The newest snapshot record in the log. `entries` follow it.
+    snapshot_record: SnapshotMark,
     entries: Vec<Entry>,
     configuration: RaftConfiguration,
     applied_index: u64,
@@ -47,11 +49,11 @@ struct Survivor {
 
 impl Survivor {
     fn last_term(&self) -> u64 {
-        self.entries.last().map_or(self.mark.term, |entry| entry.term).0
+        self.entries.last().map_or(self.snapshot_record.term, |entry| entry.term).0
     }
 
     fn last_index(&self) -> u64 {
-        self.entries.last().map_or(self.mark.index, |entry| entry.index).0
+        self.entries.last().map_or(self.snapshot_record.index, |entry| entry.index).0
     }
 
     fn commit_index(&self) -> u64 {
@@ -61,8 +63,9 @@ impl Survivor {
     /// Returns whether the log has a membership change, or a snapshot that may hide one.
     /// Changes in term 1 do not count, because they bootstrap the cluster.
     fn may_have_changed_voters(&self) -> bool {
-        let is_change = |entry: &Entry| entry.kind != EntryKind::Normal && entry.term.0 > 1;
-        self.mark.index.0 > 0 || self.entries.iter().any(is_change)
+        let is_membership_change =
+            |entry: &Entry| entry.kind != EntryKind::Normal && entry.term.0 > 1;
+        self.snapshot_record.index.0 > 0 || self.entries.iter().any(is_membership_change)
     }
 
     /// Returns the voters and the learners after applying the entries up to `last_index`.
@@ -115,7 +118,8 @@ pub(crate) fn run(
         )));
     }
 
-    // The lost members may have overwritten an uncommitted change, so consider both voter sets.
+    // The lost members may have overwritten an uncommitted membership change, so the report
+    // considers the voters both with and without the uncommitted changes.
     let (committed_voters, _) = best_survivor.members_at(best_survivor.commit_index())?;
     let mut findings =
         report::RecoveryReport::new(best_survivor, &survivors, [&voters, &committed_voters]);
@@ -162,8 +166,9 @@ fn read_survivor(
     };
 
     context.start_progress("reading the log of a surviving member", &dir.wal, 2);
-    let mark = read_newest_mark(context, dir).map_err(|failure| damage_error(failure.message))?;
-    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &mark)
+    let snapshot_record = read_newest_snapshot_record(context, dir)
+        .map_err(|failure| damage_error(failure.message))?;
+    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &snapshot_record)
         .map_err(|error| damage_error(error.to_string()))?;
 
     context.start_progress("checking the database of a surviving member", &dir.db, 4);
@@ -175,10 +180,10 @@ fn read_survivor(
     }
 
     let db = read_db_state(context, dir)?;
-    if db.contradicts(&replay.entries, replay.hard_state.commit) {
+    if db.contradicts_log(&replay.entries, replay.hard_state.commit) {
         return Err(damage_error(format!("{}: the end of the log is missing", root.display())));
     }
-    if is_db_older_than_log(context, dir, db.applied_index, &mark) {
+    if is_db_older_than_log(context, dir, db.applied_index, &snapshot_record) {
         return Err(damage_error(format!(
             "{}: the database is older than its log",
             root.display()
@@ -194,12 +199,18 @@ fn read_survivor(
         name: name.unwrap_or_default(),
         cluster: replay.metadata.cluster,
         hard_state: replay.hard_state,
-        configuration: RaftConfiguration::read(context, dir, &db, &mark, &replay.entries)?,
+        configuration: RaftConfiguration::read(
+            context,
+            dir,
+            &db,
+            &snapshot_record,
+            &replay.entries,
+        )?,
         entries: replay.entries,
         applied_index: db.applied_index,
         revision: hash.revision,
         may_lack_entries: !matches!(context.disk.metadata(&dir.lost_log_marker()), Ok(None)),
-        mark,
+        snapshot_record,
     };
 
     let last_index = survivor.last_index();

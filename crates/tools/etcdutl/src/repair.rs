@@ -6,8 +6,8 @@
 //! from the directory until the last rename is complete.
 //!
 //! - A **torn tail** of the log is truncated, as it is during a normal startup.
-//! - A **damaged log**, or one that starts after the database's applied index, is replaced by one
-//!   that starts at that index. It keeps the entries that follow the index without a gap.
+//! - A **damaged log**, or one that starts after the database's applied index, is "restarted":
+//!   replaced by a log that starts at that index, with the entries that follow without a gap.
 //! - A **damaged `.snap` file** is renamed. An older one is used if the log reaches back to its
 //!   index. Otherwise a new one is generated from the database.
 //! - A **damaged or missing database** is replaced by an earlier state if the log continues from
@@ -282,44 +282,48 @@ fn check_log(
 ) -> Result<(), EtcdutlFailure> {
     context.start_progress("reading the log", &dir.wal, 2);
     let applied_index = db.map_or(0, |db| db.applied_index);
-    let marks = match valid_snapshots(&*context.disk, &dir.wal) {
-        Ok(marks) => marks,
+    let snapshot_records = match valid_snapshots(&*context.disk, &dir.wal) {
+        Ok(snapshot_records) => snapshot_records,
         Err(error) => return plan_damaged_log_restart(context, dir, db, Some(error), plan),
     };
     if let Some(db) = db
-        && needs_log_restart(context, dir, db, &marks, plan)?
+        && needs_log_restart(context, dir, db, &snapshot_records, plan)?
     {
         return wal::plan_restart(context, dir, db, plan);
     }
 
-    // Use the newest valid snapshot record to which the log reaches back, and whose file exists if
-    // one is needed.
-    let names = snap::list(&*context.disk, &dir.snap).map_err(to_failure)?;
-    let has_file = |index, term| {
-        names
+    // Read the log from the newest usable snapshot record. A record is usable if the log reaches
+    // back to its index, and its `.snap` file is either intact or not needed.
+    let snap_names = snap::list(&*context.disk, &dir.snap).map_err(to_failure)?;
+    let has_intact_snap_file = |index, term| {
+        snap_names
             .iter()
             .find(|name| name.index == index && name.term == term)
             .is_some_and(|name| !damaged_snaps.contains(name))
     };
-    let needs_file = db.is_none_or(|db| {
+    let needs_snap_file = db.is_none_or(|db| {
         db.storage_version.is_none_or(|version| version < SNAP_FILES_OPTIONAL_SINCE)
     });
-    let is_in_db = |mark: &SnapshotMark| {
-        !needs_file && marks.last() == Some(mark) && mark.index.0 <= applied_index
+    let is_covered_by_db = |record: &SnapshotMark| {
+        !needs_snap_file
+            && snapshot_records.last() == Some(record)
+            && record.index.0 <= applied_index
     };
-    let is_valid_start = |mark: &&SnapshotMark| {
-        mark.index.0 == 0 || has_file(mark.index, mark.term) || is_in_db(mark)
+    let is_valid_start = |record: &&SnapshotMark| {
+        record.index.0 == 0
+            || has_intact_snap_file(record.index, record.term)
+            || is_covered_by_db(record)
     };
-    let mut start_marks: Vec<_> = marks.iter().filter(is_valid_start).collect();
-    start_marks.sort_by_key(|mark| std::cmp::Reverse(mark.index));
+    let mut start_records: Vec<_> = snapshot_records.iter().filter(is_valid_start).collect();
+    start_records.sort_by_key(|record| std::cmp::Reverse(record.index));
 
     let mut last_error = None;
-    for mark in start_marks {
-        match mainstay_wal::read(&*context.disk, &dir.wal, mark) {
+    for record in start_records {
+        match mainstay_wal::read(&*context.disk, &dir.wal, record) {
             Ok(replay) => {
-                let last_index = replay.entries.last().map_or(mark.index, |entry| entry.index);
+                let last_index = replay.entries.last().map_or(record.index, |entry| entry.index);
                 let contradicts_db =
-                    |db: &DbState| db.contradicts(&replay.entries, replay.hard_state.commit);
+                    |db: &DbState| db.contradicts_log(&replay.entries, replay.hard_state.commit);
                 if last_index.0 < applied_index || db.is_some_and(contradicts_db) {
                     continue;
                 }
@@ -345,24 +349,27 @@ fn check_log(
 }
 
 /// Returns whether a log without damaged records must still be restarted at the database's applied
-/// index, and adds the reason to the plan. `marks` are the log's snapshot records.
+/// index, and adds the reason to the plan. `snapshot_records` are the log's snapshot records.
 fn needs_log_restart(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
-    marks: &[SnapshotMark],
+    snapshot_records: &[SnapshotMark],
     plan: &mut RepairPlan,
 ) -> Result<bool, EtcdutlFailure> {
     let applied_index = db.applied_index;
     let is_rolled_back = plan.steps.iter().any(|step| matches!(step, RepairStep::RollBackDb(_)));
 
     // Upstream etcd 3.7 requires a database that has reached the newest snapshot record.
-    if let Some(mark) =
-        marks.last().filter(|mark| is_db_older_than_log(context, dir, applied_index, mark))
+    if let Some(snapshot_record) = snapshot_records
+        .last()
+        .filter(|record| is_db_older_than_log(context, dir, applied_index, record))
     {
         if !is_rolled_back {
-            let description =
-                format!("it ends at index {applied_index}, before the snapshot at {}", mark.index);
+            let description = format!(
+                "it ends at index {applied_index}, before the snapshot at {}",
+                snapshot_record.index
+            );
             plan.add_damage(dir.db.clone(), None, description);
             plan.warn(
                 "this assumes that the database is an earlier state of this cluster. If you copied \
@@ -373,11 +380,12 @@ fn needs_log_restart(
         return Ok(true);
     }
 
-    // With peers, a log can look incomplete merely because a leader sent a snapshot. The leader
-    // detects a real loss in that case.
+    // In a cluster of several members, a log can look incomplete merely because the leader sent
+    // a snapshot, and the leader detects a real loss anyway. So only check for lost entries after
+    // a rollback, or if this is the only member.
     let needs_loss_check = is_rolled_back || db.membership.members().len() == 1;
     let is_incomplete =
-        needs_loss_check && wal::read_continuation(context, dir, db)?.loss().is_some();
+        needs_loss_check && wal::read_recoverable_log(context, dir, db)?.loss().is_some();
     if is_incomplete {
         plan.add_damage(dir.wal.clone(), None, "the log looks incomplete".to_owned());
     }

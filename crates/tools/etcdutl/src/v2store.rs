@@ -71,7 +71,7 @@ pub fn find_v2_content(
 ) -> Result<Option<V2Content>, EtcdutlFailure> {
     let mut first_index = None;
     let mut v2_writes: Vec<Index> = Vec::new();
-    let marks = mainstay_wal::scan_live(disk, wal_dir, &mut |entry| {
+    let snapshot_records = mainstay_wal::scan_live(disk, wal_dir, &mut |entry| {
         first_index.get_or_insert(entry.index);
         // An entry overwrites all earlier entries with the same or a higher index.
         v2_writes.truncate(v2_writes.partition_point(|index| *index < entry.index));
@@ -83,10 +83,9 @@ pub fn find_v2_content(
     })
     .map_err(to_failure)?;
 
-    let newest_snap = snap::list(disk, snap_dir)
-        .map_err(to_failure)?
-        .into_iter()
-        .rfind(|name| marks.iter().any(|mark| mark.index == name.index && mark.term == name.term));
+    let newest_snap = snap::list(disk, snap_dir).map_err(to_failure)?.into_iter().rfind(|name| {
+        snapshot_records.iter().any(|record| record.index == name.index && record.term == name.term)
+    });
     if let Some(name) = newest_snap {
         let snapshot = snap::load(disk, snap_dir, name).map_err(to_failure)?;
         if V2Snapshot::parse(&snapshot.data).map_err(to_failure)?.has_v2_keys {
@@ -96,7 +95,7 @@ pub fn find_v2_content(
 
     // Without `.snap` files, the log may reach back only to its newest snapshot record.
     let start_candidates =
-        [newest_snap.map(|name| name.index), marks.last().map(|mark| mark.index)];
+        [newest_snap.map(|name| name.index), snapshot_records.last().map(|record| record.index)];
     let start_index = start_candidates
         .map(Option::unwrap_or_default)
         .into_iter()

@@ -9,7 +9,7 @@ use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, snap};
 
 use crate::data_dir::{
-    DataDir, lock_db, open_member_db, read_newest_mark, reject_arguments, to_failure,
+    DataDir, lock_db, open_member_db, read_newest_snapshot_record, reject_arguments, to_failure,
 };
 use crate::{EtcdutlContext, EtcdutlFailure};
 
@@ -61,8 +61,9 @@ fn check_data_dir(context: &mut EtcdutlContext<'_>, dir: &DataDir) -> Result<(),
     }
 
     context.start_progress("reading the log", &dir.wal, 2);
-    let mark = read_newest_mark(context, dir)?;
-    let replay = mainstay_wal::read(&*context.disk, &dir.wal, &mark).map_err(to_failure)?;
+    let snapshot_record = read_newest_snapshot_record(context, dir)?;
+    let replay =
+        mainstay_wal::read(&*context.disk, &dir.wal, &snapshot_record).map_err(to_failure)?;
     if let Some(torn_tail) = &replay.torn_tail {
         let fields = JsonObjectBuilder::default()
             .text("path", &torn_tail.file.display().to_string())
@@ -78,8 +79,8 @@ fn check_data_dir(context: &mut EtcdutlContext<'_>, dir: &DataDir) -> Result<(),
         snap::load(&*context.disk, &dir.snap, name).map_err(to_failure)?;
     }
 
-    let last_index = replay.entries.last().map_or(mark.index, |entry| entry.index);
-    check_db_against_log(context, &reader, &replay.hard_state, &mark, last_index)
+    let last_index = replay.entries.last().map_or(snapshot_record.index, |entry| entry.index);
+    check_db_against_log(context, &reader, &replay.hard_state, &snapshot_record, last_index)
 }
 
 /// Checks that the database is neither ahead of the log nor older than the newest snapshot.
@@ -87,12 +88,12 @@ fn check_db_against_log(
     context: &mut EtcdutlContext<'_>,
     reader: &BoltReader,
     hard_state: &HardState,
-    mark: &SnapshotMark,
+    snapshot_record: &SnapshotMark,
     last_index: Index,
 ) -> Result<(), EtcdutlFailure> {
     let (index, term) = read_applied_position(reader)?;
-    let commit_index = hard_state.commit.max(mark.index).0;
-    let max_term = hard_state.term.0.max(mark.term.0);
+    let commit_index = hard_state.commit.max(snapshot_record.index).0;
+    let max_term = hard_state.term.0.max(snapshot_record.term.0);
 
     // The commit index is written only with the next record that needs a sync. The database may
     // therefore be ahead of the logged commit index (disk.md 6.2), but not of the last entry.
@@ -107,10 +108,10 @@ fn check_db_against_log(
             "backend.Term ({term}) must be <= WAL.HardState.term, ({max_term})"
         )));
     }
-    if Index(index) < mark.index {
+    if Index(index) < snapshot_record.index {
         return Err(EtcdutlFailure::error(format!(
             "backend.ConsistentIndex ({index}) must be >= last snapshot index ({})",
-            mark.index
+            snapshot_record.index
         )));
     }
 

@@ -62,8 +62,8 @@ pub(super) fn open_archive(source: &ArchiveSourceArgs) -> anyhow::Result<Archive
     Ok(mainstay_archive_store::open(&url, config.as_deref(), Arc::new(keys), None)?)
 }
 
-pub(super) fn replay_target(moment: PointInTimeArgs) -> anyhow::Result<ReplayTarget> {
-    match moment {
+pub(super) fn replay_target(point_in_time: PointInTimeArgs) -> anyhow::Result<ReplayTarget> {
+    match point_in_time {
         PointInTimeArgs { to_time: Some(time), .. } => Ok(ReplayTarget::Time(time.0)),
         PointInTimeArgs { to_revision: Some(revision), .. } => Ok(ReplayTarget::Revision(revision)),
         PointInTimeArgs { latest: true, .. } => Ok(ReplayTarget::Latest),
@@ -266,7 +266,7 @@ impl HistoricalKeyspace {
     /// Fails if the source cannot be read or does not contain the requested point in time.
     pub fn open(
         source: &ArchiveSourceArgs,
-        moment: PointInTimeArgs,
+        point_in_time: PointInTimeArgs,
         scratch: &ScratchDirArgs,
     ) -> anyhow::Result<HistoricalKeyspace> {
         let scratch = create_scratch_file(scratch)?;
@@ -276,14 +276,14 @@ impl HistoricalKeyspace {
         let mut warning = None;
         let view = if Path::new(&url).is_file() {
             ensure!(
-                moment.to_time.is_none(),
+                point_in_time.to_time.is_none(),
                 "a snapshot file contains no timestamps: omit --to-time"
             );
             load_snapshot(Path::new(&url), source.archive_keys.as_ref(), &scratch.path)
                 .context(url)?
                 .view()
         } else {
-            let target = replay_target(moment)?;
+            let target = replay_target(point_in_time)?;
             let reader = ArchiveReader::new(source)?;
             let replay = reader.replay(target, &scratch.path)?;
             cluster = Some(reader.choose_timeline(target)?.last_object.cluster);
@@ -291,7 +291,7 @@ impl HistoricalKeyspace {
             replay.machine().view()
         };
 
-        let revision = moment.to_revision.unwrap_or_else(|| view.revision());
+        let revision = point_in_time.to_revision.unwrap_or_else(|| view.revision());
         Ok(HistoricalKeyspace {
             view,
             revision,

@@ -295,14 +295,14 @@ impl<'p> PageWalker<'p> {
         let metas = self.pages.valid_metas();
         let meta = metas.first().ok_or_else(|| to_failure("neither meta page can be used"))?;
         if meta.freelist != NO_FREELIST {
-            self.read_once(meta.freelist)?;
+            self.read_unvisited_page(meta.freelist)?;
         }
         self.visit_tree(meta.root, 0, 0)
     }
 
     /// Reads a page and marks it and its overflow pages as visited. Records damage and returns
     /// `None` if the page is unreadable or was already visited.
-    fn read_once(&mut self, id: u64) -> Result<Option<RawPage>, EtcdutlFailure> {
+    fn read_unvisited_page(&mut self, id: u64) -> Result<Option<RawPage>, EtcdutlFailure> {
         let node = match self.pages.read_page(id)? {
             _ if self.visited_pages.contains(&id) => Err(anyhow!("reached twice")),
             Ok(node) => Ok(node),
@@ -325,7 +325,7 @@ impl<'p> PageWalker<'p> {
     /// Visits the subtree at page `id`. `depth` is the page's level within its bucket, and
     /// `nesting` is the number of buckets that enclose it.
     fn visit_tree(&mut self, id: u64, depth: usize, nesting: usize) -> Result<(), EtcdutlFailure> {
-        let Some(node) = self.read_once(id)? else { return Ok(()) };
+        let Some(node) = self.read_unvisited_page(id)? else { return Ok(()) };
         if let Some(fault) = node.layout_error() {
             self.damaged_pages.push((id, fault));
             return Ok(());

@@ -74,7 +74,9 @@ impl LogContent {
         match record.content().ok_or_else(|| corruption_error("one that cannot be decoded"))? {
             WalRecordContent::Metadata(metadata) => self.metadata = Some(metadata),
             WalRecordContent::State(hard_state) => self.hard_state = hard_state,
-            WalRecordContent::Snapshot(mark) => self.snapshots.push(mark.index.0),
+            WalRecordContent::Snapshot(snapshot_record) => {
+                self.snapshots.push(snapshot_record.index.0)
+            }
             WalRecordContent::Entry(entry) => self.add_entry(&entry),
             WalRecordContent::Crc => {}
         }

@@ -56,11 +56,15 @@ fn print_record(context: &mut EtcdutlContext<'_>, record: &RawRecord<'_>, start_
 
     let text = match record.content() {
         Some(WalRecordContent::Entry(entry)) if entry.index.0 < start_index => return,
-        Some(WalRecordContent::Snapshot(mark)) if mark.index.0 < start_index => return,
+        Some(WalRecordContent::Snapshot(snapshot_record))
+            if snapshot_record.index.0 < start_index =>
+        {
+            return;
+        }
         Some(WalRecordContent::State(hard_state)) if hard_state.commit.0 < start_index => return,
         Some(WalRecordContent::Entry(entry)) => Some(format_entry(&entry)),
-        Some(WalRecordContent::Snapshot(mark)) => {
-            Some(format!("index:{} term:{}", mark.index, mark.term))
+        Some(WalRecordContent::Snapshot(snapshot_record)) => {
+            Some(format!("index:{} term:{}", snapshot_record.index, snapshot_record.term))
         }
         Some(WalRecordContent::State(_)) => {
             protobuf_text::format_message::<raftpb::HardState>(data)

@@ -83,7 +83,7 @@ fn write_data_dir(
             copy_file(context, &path, &target_path, metadata.len)?;
         }
     }
-    mainstay_wal::snap::remove_after(&*context.disk, &target.snap, survivor.mark.index)
+    mainstay_wal::snap::remove_after(&*context.disk, &target.snap, survivor.snapshot_record.index)
         .map_err(to_failure)?;
 
     write_log(context, survivor, other_members, term, &target.wal)?;
@@ -104,15 +104,16 @@ fn write_log(
 ) -> Result<(), EtcdutlFailure> {
     let metadata = WalMetadata { member: survivor.member, cluster: survivor.cluster };
     let mut wal = Wal::create(context.disk.clone(), wal_dir, metadata).map_err(to_failure)?;
-    if survivor.mark.index.0 > 0 {
+    if survivor.snapshot_record.index.0 > 0 {
         // The snapshot records of etcd 3.4 do not include the configuration.
         let conf_state = survivor
-            .mark
+            .snapshot_record
             .conf_state
             .clone()
             .or_else(|| Some(survivor.configuration.conf_state.clone()));
-        let mark = SnapshotMark { conf_state, ..survivor.mark.clone() };
-        wal.save_received_snapshot(&mark, Some(survivor.hard_state)).map_err(to_failure)?;
+        let snapshot_record = SnapshotMark { conf_state, ..survivor.snapshot_record.clone() };
+        wal.save_received_snapshot(&snapshot_record, Some(survivor.hard_state))
+            .map_err(to_failure)?;
     }
 
     let mut index = survivor.last_index();

@@ -18,7 +18,7 @@ use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_
 use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Maximum depth of a B+tree. Anything deeper is treated as damage.
-const DEPTH_MAX: usize = 64;
+const TREE_DEPTH_MAX: usize = 64;
 /// Maximum number of rows per commit when rebuilding the database.
 const BATCH_ROWS_MAX: usize = 10_000;
 /// Maximum number of bytes per commit when rebuilding the database, which bounds memory use.
@@ -43,7 +43,7 @@ impl DbState {
             let mut cursor = reader.cursor(&bucket)?;
             let mut row = cursor.first()?;
             while let Some((key, value)) = row {
-                if find_row_fault(&bucket, &key, &value).is_some() {
+                if describe_row_damage(&bucket, &key, &value).is_some() {
                     return Ok(None);
                 }
                 db.add_row(&bucket, &key, &value);
@@ -54,7 +54,7 @@ impl DbState {
     }
 
     /// Returns whether the database has applied an entry that overwrote one of `entries`.
-    pub(crate) fn contradicts(&self, entries: &[Entry], commit: Index) -> bool {
+    pub(crate) fn contradicts_log(&self, entries: &[Entry], commit: Index) -> bool {
         let applied_position = (Index(self.applied_index), Term(self.applied_term));
         mainstay_wal::has_replaced_entry(entries, commit, applied_position)
     }
@@ -247,7 +247,7 @@ pub(super) fn check_db(
         plan.losses.push(range.describe());
     }
 
-    let recovered_rows = salvager.recover_orphans(db.compact_revision)?;
+    let recovered_rows = salvager.recover_orphaned_rows(db.compact_revision)?;
     if recovered_rows > 0 {
         plan.warnings.push(format!(
             "{recovered_rows} rows of the lost part were recovered from unreferenced pages"
@@ -297,7 +297,7 @@ struct RowSalvager<'p> {
     visited_pages: BTreeSet<u64>,
     unreadable_ranges: Vec<UnreadableRange>,
     /// Rows of the `key` bucket that were recovered from unreachable pages.
-    orphans: Vec<(Vec<u8>, Vec<u8>)>,
+    orphaned_rows: Vec<(Vec<u8>, Vec<u8>)>,
     /// The depth of the leaves in the `key` bucket. All leaves of a B+tree have the same depth.
     leaf_depth: Option<usize>,
     /// The depth of each unreadable page, by page ID.
@@ -332,7 +332,7 @@ impl<'p> RowSalvager<'p> {
             checksums,
             visited_pages: BTreeSet::new(),
             unreadable_ranges: Vec::new(),
-            orphans: Vec::new(),
+            orphaned_rows: Vec::new(),
             leaf_depth: None,
             unreadable_depths: BTreeMap::new(),
         }
@@ -360,7 +360,7 @@ impl<'p> RowSalvager<'p> {
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), EtcdutlFailure> {
         let node = match self.pages.read_page(id)? {
-            _ if depth > DEPTH_MAX || id < 2 => Err(anyhow!("not a tree page")),
+            _ if depth > TREE_DEPTH_MAX || id < 2 => Err(anyhow!("not a tree page")),
             Ok(node) => {
                 let is_first_visit = self.visited_pages.insert(id);
                 if is_first_visit {
@@ -446,7 +446,7 @@ impl<'p> RowSalvager<'p> {
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), EtcdutlFailure> {
         // Values have no checksum of their own, so one invalid row makes the whole page suspect.
-        if let Some(reason) = fault.or_else(|| find_leaf_fault(node, span)) {
+        if let Some(reason) = fault.or_else(|| describe_leaf_damage(node, span)) {
             self.add_unreadable(span, id, reason);
             return Ok(());
         }
@@ -477,13 +477,13 @@ impl<'p> RowSalvager<'p> {
     }
 
     /// Searches unreachable leaves for rows in the lost ranges of the `key` bucket. Stores them
-    /// in `orphans` and returns how many were found.
+    /// in `orphaned_rows` and returns how many were found.
     ///
     /// Checksums show which leaves are in use. Without them, a leaf may be a free page with stale
     /// contents, so two restrictions apply. A range without an upper bound is skipped, because
     /// its newest rows may never have been committed. Revisions up to the last compaction are
     /// skipped too, because they may have been deleted.
-    fn recover_orphans(&mut self, compact_revision: i64) -> Result<usize, EtcdutlFailure> {
+    fn recover_orphaned_rows(&mut self, compact_revision: i64) -> Result<usize, EtcdutlFailure> {
         let key_bucket = Bucket::Key.name();
         let mut page_ids = 2..self.pages.high_water();
         let checksums = self
@@ -538,19 +538,19 @@ impl<'p> RowSalvager<'p> {
                 let is_lost = lost_spans.iter().any(|span| span.contains(row.key));
                 if is_above_floor
                     && is_lost
-                    && find_row_fault(key_bucket, row.key, row.value).is_none()
+                    && describe_row_damage(key_bucket, row.key, row.value).is_none()
                 {
                     rows.insert(row.key.to_vec(), row.value.to_vec());
                 }
             }
         }
-        self.orphans = rows.into_iter().collect();
-        Ok(self.orphans.len())
+        self.orphaned_rows = rows.into_iter().collect();
+        Ok(self.orphaned_rows.len())
     }
 }
 
 /// Describes the first invalid row in a leaf, if there is one.
-fn find_leaf_fault(node: &RawPage, span: &KeySpan) -> Option<String> {
+fn describe_leaf_damage(node: &RawPage, span: &KeySpan) -> Option<String> {
     (0..usize::from(node.header.count)).find_map(|i| {
         let row = node.row(i)?;
         if !span.contains(row.key) {
@@ -560,13 +560,14 @@ fn find_leaf_fault(node: &RawPage, span: &KeySpan) -> Option<String> {
         if row.is_bucket != span.bucket.is_empty() {
             return Some(format!("element {i} does not belong on this page"));
         }
-        let fault = find_row_fault(&span.bucket, row.key, row.value).filter(|_| !row.is_bucket)?;
+        let fault =
+            describe_row_damage(&span.bucket, row.key, row.value).filter(|_| !row.is_bucket)?;
         Some(format!("row {}: {fault}", row.key.escape_ascii()))
     })
 }
 
 /// Describes what is wrong with a row, as far as that can be determined from its bytes.
-fn find_row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
+fn describe_row_damage(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
     if bucket == Bucket::Key.name() {
         let Ok((revision, is_tombstone)) = decode_revision(key) else {
             return Some("not a revision".to_owned());
@@ -649,8 +650,8 @@ pub(super) fn rebuild(
         }
         write_row(bucket, key, value)
     })?;
-    salvager.recover_orphans(db.compact_revision)?;
-    for (key, value) in &salvager.orphans {
+    salvager.recover_orphaned_rows(db.compact_revision)?;
+    for (key, value) in &salvager.orphaned_rows {
         write_row(Bucket::Key.name(), key, value)?;
     }
 

@@ -12,7 +12,7 @@ use mainstay_env::OpenMode;
 use mainstay_types::Index;
 
 use super::db::{DbState, has_damage_marker};
-use super::wal::read_continuation;
+use super::wal::read_recoverable_log;
 use crate::data_dir::{DataDir, path_error, to_failure};
 use crate::{EtcdutlContext, EtcdutlFailure};
 
@@ -43,7 +43,7 @@ pub(super) fn find_earlier_state(
     salvaged_db: Option<&DbState>,
 ) -> Result<Option<RollbackCandidate>, EtcdutlFailure> {
     let required_index = match salvaged_db {
-        Some(db) => read_continuation(context, dir, db)?.last_index(),
+        Some(db) => read_recoverable_log(context, dir, db)?.last_index(),
         None => Index(0),
     };
 
@@ -56,14 +56,15 @@ pub(super) fn find_earlier_state(
         Err(bolt::Error::Damaged { .. } | bolt::Error::NotBolt { .. }) => None,
         result => result.map_err(to_failure)?,
     };
-    // If the member recorded damage that no checksum locates, the previous commit may have it too.
+    // The member may have recorded damage whose location is unknown. The previous commit could
+    // share that damage, so use it in that case only if checksums prove it intact.
     let has_recorded_damage = has_damage_marker(context, dir)?;
     let previous_commit =
         previous_commit.filter(|commit| commit.is_verified || !has_recorded_damage);
 
     let mut usable_candidates = Vec::new();
     for candidate in [empty_candidate].into_iter().chain(previous_commit) {
-        let log = read_continuation(context, dir, &candidate.db)?;
+        let log = read_recoverable_log(context, dir, &candidate.db)?;
         if log.check().is_ok() && log.last_index() >= required_index {
             usable_candidates.push((log.last_index(), candidate));
         }
@@ -124,10 +125,10 @@ impl EarlierDbState {
             .disk
             .open(path, OpenMode::CreateNew)
             .map_err(|error| path_error("create", path, &error))?;
-        let image = reader.file_image();
+        let db_contents = reader.file_image();
         let mut chunk = vec![0; CHUNK_BYTES];
-        for offset in (0..image.len()).step_by(CHUNK_BYTES) {
-            let len = image.read_at(offset, &mut chunk).map_err(to_failure)?;
+        for offset in (0..db_contents.len()).step_by(CHUNK_BYTES) {
+            let len = db_contents.read_at(offset, &mut chunk).map_err(to_failure)?;
             file.write_at(offset, &chunk[..len])
                 .map_err(|error| path_error("write", path, &error))?;
         }

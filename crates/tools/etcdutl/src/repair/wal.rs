@@ -25,7 +25,7 @@ pub(super) struct LogRestart {
 }
 
 /// Reads the part of the log that follows the database's applied index.
-pub(super) fn read_continuation(
+pub(super) fn read_recoverable_log(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
@@ -46,9 +46,9 @@ pub(super) fn plan_restart(
     db: &DbState,
     plan: &mut RepairPlan,
 ) -> Result<(), EtcdutlFailure> {
-    let continuation = read_continuation(context, dir, db)?;
+    let recoverable_log = read_recoverable_log(context, dir, db)?;
     let restart = read_membership(context, dir, db, db.applied_index)?
-        .and_then(|membership| build_restart(&continuation, &membership));
+        .and_then(|membership| build_restart(&recoverable_log, &membership));
     let restart = match restart {
         Ok(restart) => restart,
         Err(reason) => {
@@ -57,7 +57,7 @@ pub(super) fn plan_restart(
         }
     };
 
-    if let Some(loss) = continuation.loss() {
+    if let Some(loss) = recoverable_log.loss() {
         let applied_index = restart.log.mark.index;
         plan.losses
             .push(format!("{loss}; the database contains everything up to index {applied_index}"));
@@ -78,7 +78,7 @@ pub(super) fn plan_restart(
         }
     }
 
-    let corrected_count = continuation.corrected_records();
+    let corrected_count = recoverable_log.corrected_records();
     if corrected_count > 0 {
         plan.warn(format!(
             "{corrected_count} records of the log have one flipped bit or a damaged header, and are \
@@ -91,7 +91,7 @@ pub(super) fn plan_restart(
 
 /// Builds the new log from the database's `membership`. An error is a reason to refuse the repair.
 fn build_restart(
-    continuation: &LogContinuation,
+    recoverable_log: &LogContinuation,
     membership: &Membership,
 ) -> anyhow::Result<LogRestart> {
     let conf_state = ConfState {
@@ -99,16 +99,18 @@ fn build_restart(
         learners: membership.learners(),
         ..ConfState::default()
     };
-    let log = continuation.new_log(conf_state.clone())?;
-    let owner = log.metadata.member;
-    if log.mark.index > Index(0) && membership.member(owner).is_none() {
-        return Err(anyhow!("the database does not list member {owner}, to which the log belongs"));
+    let log = recoverable_log.new_log(conf_state.clone())?;
+    let log_owner_id = log.metadata.member;
+    if log.mark.index > Index(0) && membership.member(log_owner_id).is_none() {
+        return Err(anyhow!(
+            "the database does not list member {log_owner_id}, to which the log belongs"
+        ));
     }
 
-    let has_other_voters =
-        membership.voters().iter().any(|id| *id != owner) || continuation.mentions_other_members();
-    let has_lost_acknowledged_state = has_other_voters && continuation.loss().is_some();
-    if has_lost_acknowledged_state && continuation.has_snapshot_after_db() {
+    let has_other_voters = membership.voters().iter().any(|id| *id != log_owner_id)
+        || recoverable_log.mentions_other_members();
+    let has_lost_acknowledged_state = has_other_voters && recoverable_log.loss().is_some();
+    if has_lost_acknowledged_state && recoverable_log.has_snapshot_after_db() {
         return Err(anyhow!(
             "the database is older than the snapshot from which the log continues"
         ));
@@ -119,8 +121,9 @@ fn build_restart(
     Ok(LogRestart { log, snapshot, has_lost_acknowledged_state })
 }
 
-/// Returns the membership at the database's applied index. The inner error explains why it cannot
-/// be determined. etcd 3.5 keeps it in the newest `.snap` file, and later versions in the database.
+/// Returns the membership at the database's applied index, or an inner error that explains why it
+/// is unknown. etcd 3.5 keeps the membership in the newest `.snap` file, and later versions keep it
+/// in the database.
 fn read_membership(
     context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
@@ -144,8 +147,9 @@ fn read_membership(
         let Some(snapshot) = snapshot.filter(|snapshot| snapshot.index.0 <= applied_index) else {
             continue;
         };
-        if let Ok(store) = V2Snapshot::parse(&snapshot.data) {
-            // After a restore, the file and the member rows agree, and `confState` is outdated.
+        if let Ok(v2_snapshot) = V2Snapshot::parse(&snapshot.data) {
+            // If the `.snap` file and the member rows agree but `confState` differs, the
+            // database was restored and `confState` is outdated. Use the member rows.
             let member_rows = &db.membership;
             let ConfState { voters, learners, .. } = &snapshot.conf_state;
             if db.current_conf_state().is_none()
@@ -154,7 +158,7 @@ fn read_membership(
             {
                 return Ok(Ok(membership));
             }
-            membership = store.membership;
+            membership = v2_snapshot.membership;
             break;
         }
     }

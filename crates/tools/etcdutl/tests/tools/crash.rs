@@ -40,16 +40,18 @@ fn dump_state(disk: &SimDisk) -> (String, String) {
 /// from the newest snapshot that has a file up to at least the database's applied index.
 fn can_member_start(disk: &SimDisk) -> bool {
     let wal = Path::new(DATA_DIR).join("member/wal");
-    let Ok(marks) = valid_snapshots(disk, &wal) else { return false };
+    let Ok(snapshot_records) = valid_snapshots(disk, &wal) else { return false };
     let files = mainstay_wal::snap::list(disk, &Path::new(DATA_DIR).join("member/snap"))
         .unwrap_or_default();
-    let has_file = |mark: &&SnapshotMark| {
-        mark.index == Index(0)
-            || files.iter().any(|name| (name.index, name.term) == (mark.index, mark.term))
+    let has_file = |snapshot_record: &&SnapshotMark| {
+        snapshot_record.index == Index(0)
+            || files.iter().any(|name| {
+                (name.index, name.term) == (snapshot_record.index, snapshot_record.term)
+            })
     };
 
-    let newest_mark = marks.iter().filter(has_file).max_by_key(|mark| mark.index);
-    newest_mark.is_some_and(|mark| read(disk, &wal, mark).is_ok())
+    let newest_record = snapshot_records.iter().filter(has_file).max_by_key(|record| record.index);
+    newest_record.is_some_and(|record| read(disk, &wal, record).is_ok())
         && run_simulated(disk, "bbolt check $S").result.is_ok()
         && run_simulated(disk, "verify --data-dir $D").result.is_ok()
 }

@@ -302,7 +302,7 @@ impl DataDirSpec {
             if self.snapshots.contains(&index) {
                 let conf_state = self.conf_state();
                 let data = self.membership().to_v2_json();
-                let mark = SnapshotMark {
+                let snapshot_record = SnapshotMark {
                     index: Index(index),
                     term: state.term,
                     conf_state: Some(conf_state.clone()),
@@ -314,7 +314,7 @@ impl DataDirSpec {
                     conf_state,
                 };
                 snap::save(&*disk, &snap_dir, &snapshot).expect("save to disk");
-                wal.save_snapshot(&mark).expect("save to disk");
+                wal.save_snapshot(&snapshot_record).expect("save to disk");
             }
         }
         wal.close().expect("close the WAL");

@@ -181,7 +181,7 @@ fn migrate_rejects_outdated_member_rows_unless_forced() {
 }
 
 #[test]
-fn migrate_upgrades_and_downgrades_and_rejects_invalid_targets() {
+fn migrate_changes_storage_version_only_to_valid_targets() {
     let dir = DataDirSpec { snapshots: vec![30], ..DataDirSpec::default() }.create();
     let dump_meta_bucket = || run_etcdutl(&dir, "dump-db iterate-bucket $D meta").expect_success();
 

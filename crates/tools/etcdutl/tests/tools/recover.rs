@@ -63,10 +63,12 @@ fn recover_creates_single_member_cluster_from_longest_log() {
         // The new log ends with committed entries that remove the other members.
         let disk = OsDisk::new();
         let wal = new_dir.join("member/wal");
-        let marks = valid_snapshots(&disk, &wal).expect("the WAL is valid");
-        let mark =
-            marks.into_iter().max_by_key(|mark| mark.index).expect("the WAL has a snapshot record");
-        let replay = read(&disk, &wal, &mark).expect("the WAL is valid");
+        let snapshot_records = valid_snapshots(&disk, &wal).expect("the WAL is valid");
+        let snapshot_record = snapshot_records
+            .into_iter()
+            .max_by_key(|record| record.index)
+            .expect("the WAL has a snapshot record");
+        let replay = read(&disk, &wal, &snapshot_record).expect("the WAL is valid");
         assert_eq!(replay.hard_state.commit, Index(42));
         assert_eq!(replay.hard_state.term.0, 3);
         let log = run_etcdutl(&new_dir, "dump-logs -start-index 41 $D").expect_success();

@@ -52,12 +52,14 @@ fn apply_repair(dir: &Path) -> String {
 fn read_log_indexes(dir: &Path) -> (u64, Vec<u64>) {
     let disk = OsDisk::new();
     let wal = dir.join("member/wal");
-    let marks = valid_snapshots(&disk, &wal).expect("the WAL is valid");
-    let mark =
-        marks.into_iter().max_by_key(|mark| mark.index).expect("the WAL has a snapshot record");
-    let replay = read(&disk, &wal, &mark).expect("the WAL is valid");
-    assert!(replay.hard_state.commit >= mark.index);
-    (mark.index.0, replay.entries.iter().map(|entry| entry.index.0).collect())
+    let snapshot_records = valid_snapshots(&disk, &wal).expect("the WAL is valid");
+    let snapshot_record = snapshot_records
+        .into_iter()
+        .max_by_key(|record| record.index)
+        .expect("the WAL has a snapshot record");
+    let replay = read(&disk, &wal, &snapshot_record).expect("the WAL is valid");
+    assert!(replay.hard_state.commit >= snapshot_record.index);
+    (snapshot_record.index.0, replay.entries.iter().map(|entry| entry.index.0).collect())
 }
 
 #[test]
@@ -410,8 +412,8 @@ fn repair_supports_separate_wal_dir() {
     let command = format!("repair --data-dir $D --wal-dir {} --apply", wal.display());
     let stdout = run_etcdutl(&dir, &command).expect_success();
     assert!(stdout.contains("lost: nothing"), "{stdout}");
-    let marks = valid_snapshots(&OsDisk::new(), &wal).expect("the WAL is valid");
-    assert!(marks.iter().any(|mark| mark.index == Index(30)));
+    let snapshot_records = valid_snapshots(&OsDisk::new(), &wal).expect("the WAL is valid");
+    assert!(snapshot_records.iter().any(|record| record.index == Index(30)));
 }
 
 /// Generates page checksums for the database. Returns the database path and the checksum path.
@@ -668,16 +670,16 @@ fn restore_accepts_paths_with_dots_and_symlinks() {
 /// The CRCs are chained, so a damaged CRC looks like a flipped bit in the first four bytes of the
 /// next record. The repair must not "correct" that record.
 #[test]
-fn repair_of_damaged_crc_alters_no_record() {
+fn repair_preserves_record_contents_if_crc_is_damaged() {
     let dir = DataDirSpec { applied_index: 30, ..DataDirSpec::default() }.create();
     let read_log = |dir: &Path| {
         let disk = OsDisk::new();
         let wal = dir.join("member/wal");
-        let mark = valid_snapshots(&disk, &wal)
+        let snapshot_record = valid_snapshots(&disk, &wal)
             .expect("the WAL is valid")
             .pop()
             .expect("the WAL has a snapshot record");
-        let mut replay = read(&disk, &wal, &mark).expect("the WAL is valid");
+        let mut replay = read(&disk, &wal, &snapshot_record).expect("the WAL is valid");
         replay.entries.retain(|entry| entry.index.0 > 30);
         (replay.metadata, replay.hard_state, replay.entries)
     };
