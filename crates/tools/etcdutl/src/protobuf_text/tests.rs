@@ -39,36 +39,32 @@ fn protobuf_text_of_requests_matches_upstream() {
     );
 }
 
+/// Encodes a request that contains `depth` levels of messages: `txn:<success:<request_txn:<..`.
+fn encode_nested_request(depth: usize) -> Vec<u8> {
+    const TXN_TAG: u8 = 0x32;
+    const SUCCESS_TAG: u8 = 0x12;
+    const REQUEST_TXN_TAG: u8 = 0x22;
+
+    let mut message = Vec::new();
+    for level in (1..=depth).rev() {
+        let tag = match level {
+            1 => TXN_TAG,
+            _ if level.is_multiple_of(2) => SUCCESS_TAG,
+            _ => REQUEST_TXN_TAG,
+        };
+        let mut outer_message = vec![tag];
+        mainstay_proto::prost::encoding::encode_varint(message.len() as u64, &mut outer_message);
+        outer_message.extend_from_slice(&message);
+        message = outer_message;
+    }
+    message
+}
+
 #[test]
 fn protobuf_text_rejects_excessive_nesting() {
-    let mut bytes = Vec::new();
-    for _ in 0..10_000 {
-        // Wrap the message in another level of `success:<request_txn:<..> >`.
-        for tag in [0x22_u8, 0x12] {
-            let mut outer_message = vec![tag];
-            let mut len = bytes.len();
-            while len >= 0x80 {
-                outer_message.push(len as u8 | 0x80);
-                len >>= 7;
-            }
-            outer_message.push(len as u8);
-            outer_message.extend_from_slice(&bytes);
-            bytes = outer_message;
-            if bytes.len() > 40_000 {
-                break;
-            }
-        }
-        if bytes.len() > 40_000 {
-            break;
-        }
-    }
-
-    assert_eq!(
-        format_message::<pb::InternalRaftRequest>(
-            &[&[0x32, 0xc0, 0xb8, 0x02][..], &bytes].concat()
-        ),
-        None
-    );
+    let format_request = format_message::<pb::InternalRaftRequest>;
+    assert!(format_request(&encode_nested_request(DEPTH_MAX)).is_some());
+    assert_eq!(format_request(&encode_nested_request(DEPTH_MAX + 1)), None);
 }
 
 #[test]
