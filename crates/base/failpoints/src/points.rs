@@ -216,8 +216,7 @@ pub fn terms(name: &str) -> Result<String, FailPointError> {
 ///
 /// # Errors
 /// Fails if the failpoint does not exist or is disabled.
-// RENAME count=trigger_count
-pub fn count(name: &str) -> Result<u64, FailPointError> {
+pub fn trigger_count(name: &str) -> Result<u64, FailPointError> {
     let name = resolve_failpoint_name(name)?;
     let disabled_error = || FailPointError::Disabled(name.to_owned());
     lock_failpoints().get(name).map(|point| point.trigger_count).ok_or_else(disabled_error)

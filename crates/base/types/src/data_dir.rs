@@ -88,8 +88,7 @@ impl DataDir {
     }
 
     /// Returns the file with the database's page checksums.
-    // RENAME checksums=page_checksums_file
-    pub fn checksums(&self) -> PathBuf {
+    pub fn page_checksums_file(&self) -> PathBuf {
         self.mainstay_dir().join("pages")
     }
 
@@ -99,14 +98,12 @@ impl DataDir {
     }
 
     /// Returns the preallocated file whose space is released when the disk is full.
-    // RENAME reserve=disk_reserve_file
-    pub fn reserve(&self) -> PathBuf {
+    pub fn disk_reserve_file(&self) -> PathBuf {
         self.mainstay_dir().join("reserve")
     }
 
     /// Returns the base snapshot that is waiting to be uploaded to the archive.
-    // RENAME archive_base=pending_base_snapshot
-    pub fn archive_base(&self) -> PathBuf {
+    pub fn pending_base_snapshot(&self) -> PathBuf {
         self.mainstay_dir().join("base")
     }
 
@@ -116,8 +113,7 @@ impl DataDir {
     }
 
     /// Returns the file that stores cluster events and recent traffic statistics.
-    // RENAME insight=insight_file
-    pub fn insight(&self) -> PathBuf {
+    pub fn insight_file(&self) -> PathBuf {
         self.mainstay_dir().join("insight")
     }
 
@@ -159,7 +155,7 @@ mod tests {
         for (db_path, member_dir) in
             [("m/snap/db", "m"), ("snap/db", "."), ("db", "./.."), ("../db", "../..")]
         {
-            let checksums_path = DataDir::from_db(Path::new(db_path)).checksums();
+            let checksums_path = DataDir::from_db(Path::new(db_path)).page_checksums_file();
             assert_eq!(checksums_path, Path::new(member_dir).join("mainstay/pages"));
         }
     }

@@ -168,8 +168,7 @@ pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 pub const STALL_SECONDS_MAX: u64 = 5;
 /// A client is stalled unless it sends this many bytes, one HTTP/2 frame, within
 /// [`STALL_SECONDS_MAX`] (Mainstay).
-// RENAME PROGRESS_BYTES=CLIENT_PROGRESS_BYTES_MIN
-pub const PROGRESS_BYTES: usize = 16 << 10;
+pub const CLIENT_PROGRESS_BYTES_MIN: usize = 16 << 10;
 /// Time limit for a TLS handshake in seconds (etcd 3.7.1, CVE-2026-73500).
 pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
 /// Timeout for a client's first bytes, and for the headers of an HTTP/1 request (etcd).
@@ -342,8 +341,7 @@ pub const PEER_INBOX_BYTES_MAX: usize = 256 << 20;
 /// Maximum bytes of forwarded proposals that a leader queues during a leadership
 /// transfer or while too many entries are unapplied; more are dropped (Mainstay). This is enough
 /// for all in-flight proposals of four followers.
-// RENAME PROPOSALS_HELD_BYTES_MAX=FORWARDED_PROPOSALS_BYTES_MAX
-pub const PROPOSALS_HELD_BYTES_MAX: u64 = 4 * PROPOSAL_WINDOW_BYTES;
+pub const FORWARDED_PROPOSALS_BYTES_MAX: u64 = 4 * PROPOSAL_WINDOW_BYTES;
 
 /// Maximum number of distinct values of one metric label (Mainstay).
 pub const METRIC_REASONS_MAX: usize = 32;
@@ -417,8 +415,7 @@ pub const ARCHIVE_OBJECT_BYTES: usize = 4 << 20;
 /// Maximum size of an archive log object when reading, both compressed and uncompressed (Mainstay).
 pub const ARCHIVE_OBJECT_BYTES_MAX: u64 = WAL_RECORD_BYTES_MAX + ARCHIVE_OBJECT_BYTES as u64;
 /// A member reads archive log objects of up to this size plus its `--max-request-bytes` (Mainstay).
-// RENAME ARCHIVE_MEMBER_BYTES_MAX=ARCHIVE_MEMBER_READ_BYTES_MAX
-pub const ARCHIVE_MEMBER_BYTES_MAX: u64 = 64 << 20;
+pub const ARCHIVE_MEMBER_READ_BYTES_MAX: u64 = 64 << 20;
 /// Target size of an archive object that is created by merging smaller log objects (Mainstay).
 pub const ARCHIVE_MERGED_BYTES: u64 = 8 << 20;
 /// An archive is lagging if the latest time that it can restore is older than this (Mainstay).

@@ -243,7 +243,7 @@ fn boot_member(disk: &SimDisk, data_dir: &str) -> anyhow::Result<BootedMember> {
     let mut observer = BootObserver::default();
     let boot_state = boot(&disk, &options, 1, &mut observer)?;
 
-    let mut state_machine = boot_state.machine;
+    let mut state_machine = boot_state.state_machine;
     let has_discarded_checksums =
         matches!(state_machine.backend().checksum_state(), ChecksumState::Discarded { .. });
     for entry in observer.entries.iter().filter(|entry| entry.index > boot_state.applied_index) {

@@ -15,7 +15,7 @@ use mainstay_membership::Member;
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
+use mainstay_wal::{SnapshotRecord, Wal, WalMetadata, WalOptions, snap};
 use sha2::{Digest as _, Sha256};
 
 use crate::responses::{ResponseDigests, read_responses};
@@ -67,7 +67,7 @@ pub(crate) fn state_machine_options() -> StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     }
 }
@@ -217,7 +217,7 @@ pub(crate) fn apply_entry(state_machine: &mut StateMachine, entry: &Entry) -> an
     if let Some(batch) = outcome.batch {
         state_machine.backend().append(batch);
     }
-    while let Some((batch, _)) = state_machine.compaction_slice(COMPACTION_BATCH_ROWS) {
+    while let Some((batch, _)) = state_machine.run_compaction_step(COMPACTION_BATCH_ROWS) {
         state_machine.backend().append(batch);
     }
     Ok(())
@@ -287,7 +287,7 @@ fn build_snapshot_file(disk: &SimDisk) -> Vec<u8> {
     let path = member_dir().join("snap/db");
     let reader =
         mainstay_backend::bolt::BoltReader::open(disk, &path).expect("the database is valid");
-    let db_file = reader.file_image();
+    let db_file = reader.export_db();
     let mut bytes = vec![0; usize::try_from(db_file.len()).expect("the database fits in memory")];
     db_file.read_at(0, &mut bytes).expect("the disk has no faults");
 
@@ -380,12 +380,13 @@ impl FixtureBuilder {
         let dir = member_dir().join("snap");
         snap::save(&*self.disk, &dir, &snapshot).expect("the disk has no faults");
 
-        let wal_snapshot_record = SnapshotMark { index, term: TERM, conf_state: Some(conf_state) };
+        let wal_snapshot_record =
+            SnapshotRecord { index, term: TERM, conf_state: Some(conf_state) };
         self.wal.save_snapshot(&wal_snapshot_record).expect("the disk has no faults");
         self.snapshot_indexes.push(index);
 
         if let [.., previous_index, _] = self.snapshot_indexes[..] {
-            self.wal.release_to(previous_index).expect("the disk has no faults");
+            self.wal.release_segments_before(previous_index).expect("the disk has no faults");
             self.wal.purge(1).expect("the disk has no faults");
         }
         snap::purge(&*self.disk, &dir, index, 2).expect("the disk has no faults");

@@ -46,7 +46,7 @@ pub fn machine_options() -> StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(-1),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     }
 }
@@ -157,7 +157,7 @@ impl TestMachine {
         }
 
         for round in 0.. {
-            let Some((batch, _)) = self.machine.compaction_slice(3) else { break };
+            let Some((batch, _)) = self.machine.run_compaction_step(3) else { break };
             self.machine.backend().append(batch);
             assert!(round < COMPACTION_SLICES_MAX, "the compaction does not finish");
         }

@@ -27,7 +27,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 use model::WriterState;
 use observe::{Observations, run_reader, run_watcher};
-use writer::Writer;
+use writer::LoadWriter;
 
 pub use verify::VerificationStats;
 
@@ -37,7 +37,7 @@ const WRITERS_PER_CONNECTION: usize = 4;
 
 /// Workload for a single member, which tracks the expected data across restarts.
 pub struct DurabilityLoad {
-    writers: Vec<Writer>,
+    writers: Vec<LoadWriter>,
     rng: SplitMix64,
     /// Revision up to which the history was checked.
     verified_revision: i64,
@@ -75,7 +75,7 @@ impl DurabilityLoad {
     /// Creates a load with `writer_count` writers. The same seed yields the same operations.
     pub fn new(seed: u64, writer_count: usize) -> DurabilityLoad {
         DurabilityLoad {
-            writers: (0..writer_count).map(|index| Writer::new(index, seed)).collect(),
+            writers: (0..writer_count).map(|index| LoadWriter::new(index, seed)).collect(),
             rng: SplitMix64::new(!seed),
             verified_revision: 1,
             initial_states: vec![WriterState::default(); writer_count],
@@ -172,7 +172,11 @@ impl DurabilityLoad {
     }
 }
 
-async fn run_writer(mut writer: Writer, client: Client, progress: Rc<WriterProgress>) -> Writer {
+async fn run_writer(
+    mut writer: LoadWriter,
+    client: Client,
+    progress: Rc<WriterProgress>,
+) -> LoadWriter {
     while !progress.should_stop.get() {
         let is_acknowledged = writer.send_next_op(&client).await;
         if !is_acknowledged {

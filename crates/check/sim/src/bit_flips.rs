@@ -41,8 +41,8 @@ fn is_all_digits(bytes: &[u8]) -> bool {
 
 /// Returns whether both members have equal data at every revision.
 fn has_equal_history(suspect: &RunningNode, peer: &RunningNode) -> bool {
-    let suspect_view = suspect.member.machine().view();
-    let peer_view = peer.member.machine().view();
+    let suspect_view = suspect.member.state_machine().view();
+    let peer_view = peer.member.state_machine().view();
     let first_revision = peer_view.compact_revision().max(1);
 
     (first_revision..=peer_view.revision()).all(|revision| {
@@ -60,7 +60,7 @@ fn has_equal_history(suspect: &RunningNode, peer: &RunningNode) -> bool {
 
 /// Describes the state that a digest covers in addition to the key-value rows.
 fn describe_non_kv_state(process: &RunningNode) -> String {
-    let machine = process.member.machine();
+    let machine = process.member.state_machine();
     let leases = machine.leases();
     let keys_by_lease =
         leases.leases().map(|lease| (lease.id.0, leases.keys(lease.id).collect::<Vec<_>>()));
@@ -188,10 +188,10 @@ impl World {
         let mut peers = peer_ids.filter_map(|peer_id| self.active_process(*peer_id));
         let Some(peer) = peers.find(|peer| peer.applied_index == applied_index) else { return };
 
-        let suspect_hash = suspect.member.machine().view().hash_kv(0);
-        let suspect_digest = state_digest(&suspect.member.machine());
-        let peer_hash = peer.member.machine().view().hash_kv(0).expect("the disk is healthy");
-        let peer_digest = state_digest(&peer.member.machine()).expect("the disk is healthy");
+        let suspect_hash = suspect.member.state_machine().view().hash_kv(0);
+        let suspect_digest = state_digest(&suspect.member.state_machine());
+        let peer_hash = peer.member.state_machine().view().hash_kv(0).expect("the disk is healthy");
+        let peer_digest = state_digest(&peer.member.state_machine()).expect("the disk is healthy");
 
         // A member that cannot read its data reports an error, which also reveals the damage.
         let is_detected = suspect_digest.is_err() || suspect_hash.ok() != Some(peer_hash);
@@ -207,7 +207,7 @@ impl World {
         // newest version of their key.
         let has_hidden_damage = !is_detected && !has_equal_history(suspect, peer);
         // The overlay may mask the flipped row, which could then reappear after a restart.
-        let is_overlay_empty = suspect.member.machine().backend().pending_ops() == 0;
+        let is_overlay_empty = suspect.member.state_machine().backend().pending_ops() == 0;
 
         let node = self.nodes.get_mut(&id).expect("the member is running");
         if is_detected || has_hidden_damage && self.is_recovering {

@@ -329,8 +329,8 @@ impl World {
         }
 
         for process in processes {
-            let digest =
-                crate::node::state_digest(&process.member.machine()).expect("the disk is healthy");
+            let digest = crate::node::state_digest(&process.member.state_machine())
+                .expect("the disk is healthy");
             let id = process.status.id;
             self.ctx.checkers.raft.check_digest(id, index, digest);
         }

@@ -23,8 +23,7 @@ pub enum Effect {
         /// Whether the storage must be synced before the write is reported as persisted.
         must_sync: bool,
         /// Identifies this write in [`RaftInput::Persisted`](crate::RaftInput::Persisted).
-        // RENAME mark=write_id
-        mark: WriteId,
+        write_id: WriteId,
         /// Messages to send only after this write and all earlier ones are durable.
         then_send: Vec<Message>,
     },
@@ -73,8 +72,7 @@ pub enum Effect {
     /// [`RaftInput::LogRead`](crate::RaftInput::LogRead).
     ReadLog(LogRead),
     /// This leader is too slow and is transferring leadership. The runtime should log this.
-    // RENAME HandingOver=TransferringLeadership
-    HandingOver {
+    TransferringLeadership {
         /// The voter that should become the leader.
         to: MemberId,
     },

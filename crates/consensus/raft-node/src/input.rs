@@ -72,8 +72,7 @@ pub enum RaftInput {
         /// The follower that the snapshot was meant for.
         to: MemberId,
         /// Whether the follower received the snapshot.
-        // RENAME ok=was_delivered
-        ok: bool,
+        was_delivered: bool,
     },
     /// The response to [`Effect::ReadLog`](crate::Effect::ReadLog): consecutive entries, or none
     /// if the log files lack the first one.

@@ -104,7 +104,7 @@ impl RaftNode {
         let mut node = RaftNode {
             policy: SnapshotPolicy::new(&config, applied_index, raft.applied_bytes()),
             local_queue: WaitQueue::new(config.proposals_waiting_bytes),
-            forwarded_queue: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
+            forwarded_queue: WaitQueue::new(limits::FORWARDED_PROPOSALS_BYTES_MAX),
             proposals_wait_until: 0,
             followers: FollowerMonitor::new(config.raft.election_tick),
             is_disk_full: false,
@@ -170,7 +170,7 @@ impl RaftNode {
                 // Raft may no longer need the snapshot. `SnapshotSent` follows either way.
                 self.raft.send_snapshot(to, snapshot);
             }
-            RaftInput::SnapshotSent { to, ok: was_delivered } => {
+            RaftInput::SnapshotSent { to, was_delivered } => {
                 self.policy.on_snapshot_send_finished(to, was_delivered, self.now);
                 let election_ticks = u64::from(self.config.raft.election_tick);
                 let should_report =
@@ -224,7 +224,7 @@ impl RaftNode {
                 entries: output.entries,
                 hard_state: output.hard_state,
                 must_sync: output.must_sync,
-                mark: output.write_id,
+                write_id: output.write_id,
                 then_send: output.after_persist,
             });
         }
@@ -268,7 +268,7 @@ impl RaftNode {
             && !is_removing_leader_of_two_voters(&self.raft)
         {
             self.raft.transfer_leader(to);
-            self.pending_effects.push(Effect::HandingOver { to });
+            self.pending_effects.push(Effect::TransferringLeadership { to });
         }
 
         // Drop the proposals that have timed out.
@@ -528,8 +528,7 @@ impl RaftNode {
     }
 
     /// Returns the memory used by log entries and queued proposals.
-    // RENAME memory=memory_usage
-    pub fn memory(&self) -> RaftMemoryUsage {
+    pub fn memory_usage(&self) -> RaftMemoryUsage {
         RaftMemoryUsage {
             applied: self.raft.applied_bytes(),
             unapplied: self.raft.unapplied_bytes(),

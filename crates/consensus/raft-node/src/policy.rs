@@ -33,8 +33,7 @@ pub struct RaftNodeConfig {
     pub read_retry_ticks: u64,
     /// How long log compaction is paused after sending a snapshot, because the receiver needs the
     /// entries that follow the snapshot (etcd: 30 s).
-    // RENAME compaction_hold_ticks=compaction_pause_ticks
-    pub compaction_hold_ticks: u64,
+    pub compaction_pause_ticks: u64,
     /// Offset added to read contexts on the wire. It should change at every startup, so that a
     /// response meant for an earlier run of this member cannot confirm a read.
     pub read_epoch: u64,
@@ -47,7 +46,7 @@ impl RaftNodeConfig {
             raft: RaftConfig {
                 count_reader_in_quorum: true,
                 retry_elections_early: true,
-                sync_change_commits: true,
+                sync_conf_change_commits: true,
                 max_inflight_bytes: limits::RAFT_BACKLOG_BYTES_MAX,
                 max_unapplied_bytes: limits::RAFT_BACKLOG_BYTES_MAX,
                 ..RaftConfig::new(id)
@@ -61,7 +60,7 @@ impl RaftNodeConfig {
             catchup_bytes: limits::CATCHUP_BYTES_MAX,
             proposal_timeout_ticks: 70,
             read_retry_ticks: 5,
-            compaction_hold_ticks: 300,
+            compaction_pause_ticks: 300,
             read_epoch: 0,
         }
     }
@@ -97,7 +96,7 @@ impl SnapshotPolicy {
             bytes_since_snapshot: applied_bytes,
             snapshot_count: config.snapshot_count,
             catchup_entries: config.catchup_entries,
-            compaction_pause_ticks: config.compaction_hold_ticks,
+            compaction_pause_ticks: config.compaction_pause_ticks,
             last_snapshot: config.last_snapshot,
             is_taking_snapshot: false,
             last_compaction: applied_index,

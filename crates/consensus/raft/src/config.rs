@@ -61,8 +61,7 @@ pub struct RaftConfig {
     ///
     /// Without the sync, a member could forget in a crash that a removal was committed. It would
     /// then wait for a quorum of the old configuration, although the removed member has stopped.
-    // RENAME sync_change_commits=sync_conf_change_commits
-    pub sync_change_commits: bool,
+    pub sync_conf_change_commits: bool,
     /// The last term in which this member may have lost votes or acknowledged entries, because its
     /// log was damaged; 0 if nothing was lost. The member neither votes nor campaigns until its log
     /// ends with an entry of a later term. The leader of that term was elected without this member.
@@ -91,7 +90,7 @@ impl RaftConfig {
             step_down_on_removal: false,
             count_reader_in_quorum: false,
             retry_elections_early: false,
-            sync_change_commits: false,
+            sync_conf_change_commits: false,
             lost_promises_until: Term(0),
             seed: 0,
         }

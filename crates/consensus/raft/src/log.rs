@@ -142,7 +142,7 @@ impl Log {
             pending_writes: VecDeque::new(),
             snapshot: None,
             is_snapshot_pending: false,
-            syncs_conf_change_commits: config.sync_change_commits,
+            syncs_conf_change_commits: config.sync_conf_change_commits,
             unsynced_conf_changes: VecDeque::new(),
         })
     }

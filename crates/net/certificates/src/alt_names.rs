@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use der::Tagged as _;
 use der::asn1::AnyRef;
 
-use crate::asn1::{decode_first, general_name};
+use crate::asn1::{decode_first_value, general_name};
 use crate::errors::CertificateParseError;
 use crate::uri;
 
@@ -47,7 +47,7 @@ impl AltNames {
     pub(crate) fn parse(value: &[u8]) -> Result<AltNames, CertificateParseError> {
         let malformed_error = || CertificateParseError::Malformed("subject alternative names");
         let mut names = AltNames::default();
-        for name in decode_first::<Vec<AnyRef<'_>>>(value).ok_or_else(malformed_error)? {
+        for name in decode_first_value::<Vec<AnyRef<'_>>>(value).ok_or_else(malformed_error)? {
             let decode_ascii = || match str::from_utf8(name.value()) {
                 Ok(text) if text.is_ascii() => Ok(text.to_owned()),
                 _ => Err(malformed_error()),

@@ -245,8 +245,9 @@ fn split_oid_components(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Decodes the first value in `bytes`, ignoring trailing data as Go does for most extensions.
-// RENAME decode_first=decode_first_value
-pub(crate) fn decode_first<'a, T: Decode<'a, Error = der::Error>>(bytes: &'a [u8]) -> Option<T> {
+pub(crate) fn decode_first_value<'a, T: Decode<'a, Error = der::Error>>(
+    bytes: &'a [u8],
+) -> Option<T> {
     T::decode(&mut SliceReader::new(bytes).ok()?).ok()
 }
 

@@ -11,7 +11,7 @@ use crate::asn1::{SignedEnvelope, TbsCertificate};
 use crate::distinguished_name;
 use crate::errors::CertificateParseError;
 use crate::extensions::Extensions;
-use crate::signature::{PublicKey, Scheme};
+use crate::signature::{PublicKey, SignatureAlgorithm};
 use crate::time::ValidityPeriod;
 
 /// A parsed certificate that has not necessarily been verified.
@@ -23,7 +23,7 @@ pub struct Certificate {
     pub(crate) serial: Vec<u8>,
     /// The `TBSCertificate` in DER, which is what the signature covers.
     pub(crate) signed_bytes: Vec<u8>,
-    pub(crate) scheme: Scheme,
+    pub(crate) scheme: SignatureAlgorithm,
     pub(crate) signature: Vec<u8>,
     pub(crate) issuer: Vec<u8>,
     pub(crate) subject: Vec<u8>,
@@ -76,7 +76,7 @@ impl Certificate {
             version,
             serial,
             signed_bytes: encode_der(envelope.content)?,
-            scheme: Scheme::parse(tbs_certificate.algorithm)
+            scheme: SignatureAlgorithm::parse(tbs_certificate.algorithm)
                 .ok_or(CertificateParseError::Malformed("signature algorithm"))?,
             signature: envelope
                 .signature

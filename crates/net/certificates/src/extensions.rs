@@ -7,7 +7,7 @@ use der::{Tag, TagNumber, Tagged as _};
 
 use crate::alt_names::AltNames;
 use crate::asn1::{
-    self, AccessDescription, DistributionPoint, Extension, Oid, decode_first, decode_items,
+    self, AccessDescription, DistributionPoint, Extension, Oid, decode_first_value, decode_items,
 };
 use crate::constraints::Constraints;
 use crate::errors::CertificateParseError;
@@ -72,7 +72,7 @@ impl ExtendedKeyUsage {
     /// if the list is empty, which imposes no restriction.
     fn parse(value: &[u8]) -> Option<Option<ExtendedKeyUsage>> {
         let mut purposes = ExtendedKeyUsage::default();
-        let oids: Vec<Oid<'_>> = decode_first(value)?;
+        let oids: Vec<Oid<'_>> = decode_first_value(value)?;
         let is_restricted = !oids.is_empty();
         for Oid(purpose) in oids {
             match purpose {
@@ -121,7 +121,7 @@ impl Extensions {
             if is_critical {
                 return Err(CertificateParseError::MarkedCritical("authority information access"));
             }
-            decode_first::<Vec<AccessDescription<'_>>>(value)
+            decode_first_value::<Vec<AccessDescription<'_>>>(value)
                 .ok_or(CertificateParseError::Malformed("authority information access"))?;
             return Ok(true);
         }
@@ -165,7 +165,7 @@ impl Extensions {
     fn parse_key_usage(&mut self, value: &[u8]) -> Option<()> {
         const KEY_CERT_SIGN_BIT: usize = 5;
         const KEY_USAGE_BIT_COUNT: usize = 9;
-        let bits: BitStringRef<'_> = decode_first(value)?;
+        let bits: BitStringRef<'_> = decode_first_value(value)?;
         // DER requires the padding bits to be zero.
         let trailing_zeros = bits.raw_bytes().last().map_or(u32::MAX, |byte| byte.trailing_zeros());
         if trailing_zeros < u32::from(bits.unused_bits()) {
@@ -180,19 +180,19 @@ impl Extensions {
     }
 
     fn parse_basic_constraints(&mut self, value: &[u8]) -> Option<()> {
-        let asn1::BasicConstraints { is_ca, path_length } = decode_first(value)?;
+        let asn1::BasicConstraints { is_ca, path_length } = decode_first_value(value)?;
         let path_length = path_length.map(u64::try_from).transpose().ok()?;
         self.basic_constraints = Some(BasicConstraints { is_ca: is_ca == Some(true), path_length });
         Some(())
     }
 
     fn parse_subject_key_id(&mut self, value: &[u8]) -> Option<()> {
-        self.subject_key_id = decode_first::<&OctetStringRef>(value)?.as_bytes().to_vec();
+        self.subject_key_id = decode_first_value::<&OctetStringRef>(value)?.as_bytes().to_vec();
         Some(())
     }
 
     fn parse_authority_key_id(&mut self, value: &[u8]) -> Option<()> {
-        let asn1::AuthorityKeyId { key_id, .. } = decode_first(value)?;
+        let asn1::AuthorityKeyId { key_id, .. } = decode_first_value(value)?;
         self.authority_key_id = key_id.map(|id| id.as_bytes().to_vec()).unwrap_or_default();
         Some(())
     }
@@ -202,8 +202,9 @@ impl Extensions {
 /// locations are never used.
 fn validate_distribution_points(value: &[u8]) -> Option<()> {
     const FULL_NAME: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(0) };
-    for name in
-        decode_first::<Vec<DistributionPoint<'_>>>(value)?.iter().filter_map(|point| point.name)
+    for name in decode_first_value::<Vec<DistributionPoint<'_>>>(value)?
+        .iter()
+        .filter_map(|point| point.name)
     {
         name.tag().assert_eq(FULL_NAME).ok()?;
         decode_items::<AnyRef<'_>>(name)?;

@@ -9,7 +9,7 @@ use der::asn1::AnyRef;
 use der::{Tag, Tagged as _};
 
 use crate::asn1::{
-    PolicyConstraints, PolicyInformation, PolicyMapping, decode_first, is_valid_oid,
+    PolicyConstraints, PolicyInformation, PolicyMapping, decode_first_value, is_valid_oid,
 };
 use crate::certificate::Certificate;
 
@@ -35,7 +35,7 @@ pub(crate) struct PolicyExtensions {
 impl PolicyExtensions {
     pub(crate) fn parse_policies(&mut self, value: &[u8]) -> Option<()> {
         let mut seen_policies = BTreeSet::new();
-        for information in decode_first::<Vec<PolicyInformation<'_>>>(value)? {
+        for information in decode_first_value::<Vec<PolicyInformation<'_>>>(value)? {
             let policy = parse_policy_oid(information.policy)?;
             if !is_valid_oid(&policy) || !seen_policies.insert(policy.clone()) {
                 return None;
@@ -46,7 +46,8 @@ impl PolicyExtensions {
     }
 
     pub(crate) fn parse_mappings(&mut self, value: &[u8]) -> Option<()> {
-        for PolicyMapping { issuer_policy, subject_policy } in decode_first::<Vec<_>>(value)? {
+        for PolicyMapping { issuer_policy, subject_policy } in decode_first_value::<Vec<_>>(value)?
+        {
             self.mappings
                 .push((parse_policy_oid(issuer_policy)?, parse_policy_oid(subject_policy)?));
         }
@@ -54,14 +55,14 @@ impl PolicyExtensions {
     }
 
     pub(crate) fn parse_constraints(&mut self, value: &[u8]) -> Option<()> {
-        let PolicyConstraints { require_explicit, inhibit_mapping } = decode_first(value)?;
+        let PolicyConstraints { require_explicit, inhibit_mapping } = decode_first_value(value)?;
         self.require_explicit = require_explicit;
         self.inhibit_mapping = inhibit_mapping;
         Some(())
     }
 
     pub(crate) fn parse_inhibit_any(&mut self, value: &[u8]) -> Option<()> {
-        self.inhibit_any = Some(decode_first(value)?);
+        self.inhibit_any = Some(decode_first_value(value)?);
         Some(())
     }
 }

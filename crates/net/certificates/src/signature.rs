@@ -3,7 +3,7 @@
 use aws_lc_rs::signature::{self, ParsedPublicKey, RsaPublicKeyComponents, VerificationAlgorithm};
 use der::asn1::{AnyRef, UintRef};
 
-use crate::asn1::{Algorithm, KeyInfo, Oid, PssParameters, RsaKey, decode_first};
+use crate::asn1::{Algorithm, KeyInfo, Oid, PssParameters, RsaKey, decode_first_value};
 use crate::errors::{PublicKeyError, SignatureError};
 
 /// Shortest RSA key with which aws-lc signs, and for which it verifies all schemes.
@@ -16,8 +16,7 @@ pub(crate) const RSA_BITS_MAX: u64 = 8192;
 
 /// A hash function that signatures may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Hash=HashAlgorithm
-pub(crate) enum Hash {
+pub(crate) enum HashAlgorithm {
     Sha256,
     Sha384,
     Sha512,
@@ -51,11 +50,10 @@ pub(crate) enum PublicKey {
 
 /// A signature algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Scheme=SignatureAlgorithm
-pub(crate) enum Scheme {
-    RsaPkcs1(Hash),
-    RsaPss(Hash),
-    Ecdsa(Hash),
+pub(crate) enum SignatureAlgorithm {
+    RsaPkcs1(HashAlgorithm),
+    RsaPss(HashAlgorithm),
+    Ecdsa(HashAlgorithm),
     Ed25519,
     /// A cryptographically broken algorithm, which is always rejected.
     Insecure(&'static str),
@@ -112,20 +110,20 @@ impl PublicKey {
     /// Fails if the signature does not match, or if the scheme or key is insecure or unsupported.
     pub(crate) fn verify(
         &self,
-        scheme: Scheme,
+        scheme: SignatureAlgorithm,
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), SignatureError> {
         let is_valid = match (self, scheme) {
-            (_, Scheme::Insecure(name)) => {
+            (_, SignatureAlgorithm::Insecure(name)) => {
                 return Err(SignatureError::InsecureAlgorithm(name));
             }
-            (_, Scheme::Unknown) | (PublicKey::Dsa | PublicKey::Unknown, _) => {
+            (_, SignatureAlgorithm::Unknown) | (PublicKey::Dsa | PublicKey::Unknown, _) => {
                 return Err(SignatureError::UnknownAlgorithm);
             }
             (
                 PublicKey::Rsa { modulus, exponent, bits },
-                Scheme::RsaPkcs1(_) | Scheme::RsaPss(_),
+                SignatureAlgorithm::RsaPkcs1(_) | SignatureAlgorithm::RsaPss(_),
             ) => {
                 if *bits < RSA_BITS_MIN {
                     return Err(SignatureError::InsecureKey(*bits));
@@ -136,10 +134,10 @@ impl PublicKey {
                 is_valid_rsa_key(modulus, exponent)
                     && key.verify(parameters, message, signature).is_ok()
             }
-            (PublicKey::Ecdsa(curve, point), Scheme::Ecdsa(hash)) => {
+            (PublicKey::Ecdsa(curve, point), SignatureAlgorithm::Ecdsa(hash)) => {
                 ecdsa_algorithm(*curve, hash).verify_sig(point, message, signature).is_ok()
             }
-            (PublicKey::Ed25519(key), Scheme::Ed25519) => {
+            (PublicKey::Ed25519(key), SignatureAlgorithm::Ed25519) => {
                 signature::ED25519.verify_sig(key, message, signature).is_ok()
             }
             _ => return Err(SignatureError::AlgorithmMismatch),
@@ -154,7 +152,7 @@ fn parse_rsa_key(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Result<PublicKey
     }
 
     let malformed_error = "malformed RSA key";
-    let RsaKey { modulus, exponent } = decode_first(key).ok_or(malformed_error)?;
+    let RsaKey { modulus, exponent } = decode_first_value(key).ok_or(malformed_error)?;
     // Go stores the exponent in a signed 64-bit integer.
     if bit_length(modulus) == 0 || !(1..64).contains(&bit_length(exponent)) {
         return Err(malformed_error);
@@ -196,7 +194,7 @@ fn parse_ecdsa_key(
     if point.len() != 1 + 2 * coordinate_len || point[0] != 4 {
         return Err(PublicKeyError::NotOnCurve);
     }
-    ParsedPublicKey::new(ecdsa_algorithm(curve, Hash::Sha256), point)
+    ParsedPublicKey::new(ecdsa_algorithm(curve, HashAlgorithm::Sha256), point)
         .map_err(|_| PublicKeyError::NotOnCurve)?;
     Ok(PublicKey::Ecdsa(curve, point.to_vec()))
 }
@@ -204,23 +202,23 @@ fn parse_ecdsa_key(
 /// Validates a DSA key like Go. The key is never used.
 fn parse_dsa_key(parameters: Option<AnyRef<'_>>, key: &[u8]) -> Option<PublicKey> {
     let [p, q, g] = parameters?.decode_as::<Vec<UintRef<'_>>>().ok()?.try_into().ok()?;
-    [decode_first(key)?, p, q, g]
+    [decode_first_value(key)?, p, q, g]
         .into_iter()
         .all(|number| bit_length(number) > 0)
         .then_some(PublicKey::Dsa)
 }
 
-fn ecdsa_algorithm(curve: Curve, hash: Hash) -> &'static dyn VerificationAlgorithm {
+fn ecdsa_algorithm(curve: Curve, hash: HashAlgorithm) -> &'static dyn VerificationAlgorithm {
     match (curve, hash) {
-        (Curve::P256, Hash::Sha256) => &signature::ECDSA_P256_SHA256_ASN1,
-        (Curve::P256, Hash::Sha384) => &signature::ECDSA_P256_SHA384_ASN1,
-        (Curve::P256, Hash::Sha512) => &signature::ECDSA_P256_SHA512_ASN1,
-        (Curve::P384, Hash::Sha256) => &signature::ECDSA_P384_SHA256_ASN1,
-        (Curve::P384, Hash::Sha384) => &signature::ECDSA_P384_SHA384_ASN1,
-        (Curve::P384, Hash::Sha512) => &signature::ECDSA_P384_SHA512_ASN1,
-        (Curve::P521, Hash::Sha256) => &signature::ECDSA_P521_SHA256_ASN1,
-        (Curve::P521, Hash::Sha384) => &signature::ECDSA_P521_SHA384_ASN1,
-        (Curve::P521, Hash::Sha512) => &signature::ECDSA_P521_SHA512_ASN1,
+        (Curve::P256, HashAlgorithm::Sha256) => &signature::ECDSA_P256_SHA256_ASN1,
+        (Curve::P256, HashAlgorithm::Sha384) => &signature::ECDSA_P256_SHA384_ASN1,
+        (Curve::P256, HashAlgorithm::Sha512) => &signature::ECDSA_P256_SHA512_ASN1,
+        (Curve::P384, HashAlgorithm::Sha256) => &signature::ECDSA_P384_SHA256_ASN1,
+        (Curve::P384, HashAlgorithm::Sha384) => &signature::ECDSA_P384_SHA384_ASN1,
+        (Curve::P384, HashAlgorithm::Sha512) => &signature::ECDSA_P384_SHA512_ASN1,
+        (Curve::P521, HashAlgorithm::Sha256) => &signature::ECDSA_P521_SHA256_ASN1,
+        (Curve::P521, HashAlgorithm::Sha384) => &signature::ECDSA_P521_SHA384_ASN1,
+        (Curve::P521, HashAlgorithm::Sha512) => &signature::ECDSA_P521_SHA512_ASN1,
     }
 }
 
@@ -232,54 +230,66 @@ fn is_valid_rsa_key(modulus: &[u8], exponent: &[u8]) -> bool {
 }
 
 /// Returns the aws-lc algorithm for a scheme and key length, if aws-lc supports the combination.
-fn rsa_algorithm(bits: u64, scheme: Scheme) -> Option<&'static signature::RsaParameters> {
+fn rsa_algorithm(
+    bits: u64,
+    scheme: SignatureAlgorithm,
+) -> Option<&'static signature::RsaParameters> {
     Some(match scheme {
-        Scheme::RsaPkcs1(Hash::Sha256) => {
+        SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha256) => {
             &signature::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY
         }
-        Scheme::RsaPkcs1(Hash::Sha512) => {
+        SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha512) => {
             &signature::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY
         }
         _ if bits < RSA_BITS_FULL_SUPPORT_MIN => return None,
-        Scheme::RsaPkcs1(Hash::Sha384) => &signature::RSA_PKCS1_2048_8192_SHA384,
-        Scheme::RsaPss(Hash::Sha256) => &signature::RSA_PSS_2048_8192_SHA256,
-        Scheme::RsaPss(Hash::Sha384) => &signature::RSA_PSS_2048_8192_SHA384,
-        Scheme::RsaPss(Hash::Sha512) => &signature::RSA_PSS_2048_8192_SHA512,
+        SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha384) => {
+            &signature::RSA_PKCS1_2048_8192_SHA384
+        }
+        SignatureAlgorithm::RsaPss(HashAlgorithm::Sha256) => &signature::RSA_PSS_2048_8192_SHA256,
+        SignatureAlgorithm::RsaPss(HashAlgorithm::Sha384) => &signature::RSA_PSS_2048_8192_SHA384,
+        SignatureAlgorithm::RsaPss(HashAlgorithm::Sha512) => &signature::RSA_PSS_2048_8192_SHA512,
         _ => return None,
     })
 }
 
-impl Scheme {
+impl SignatureAlgorithm {
     /// Parses the `AlgorithmIdentifier` of a certificate's signature.
-    pub(crate) fn parse(identifier: AnyRef<'_>) -> Option<Scheme> {
+    pub(crate) fn parse(identifier: AnyRef<'_>) -> Option<SignatureAlgorithm> {
         let Algorithm { id: Oid(oid), parameters } = identifier.decode_as().ok()?;
         Some(match oid {
             // 1.2.840.113549.1.1: RSA
             [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, last_component] => match last_component {
-                4 => Scheme::Insecure("MD5-RSA"),
-                5 => Scheme::Insecure("SHA1-RSA"),
-                10 => parse_pss_hash(parameters).map_or(Scheme::Unknown, Scheme::RsaPss),
-                11 => Scheme::RsaPkcs1(Hash::Sha256),
-                12 => Scheme::RsaPkcs1(Hash::Sha384),
-                13 => Scheme::RsaPkcs1(Hash::Sha512),
-                _ => Scheme::Unknown,
+                4 => SignatureAlgorithm::Insecure("MD5-RSA"),
+                5 => SignatureAlgorithm::Insecure("SHA1-RSA"),
+                10 => parse_pss_hash(parameters)
+                    .map_or(SignatureAlgorithm::Unknown, SignatureAlgorithm::RsaPss),
+                11 => SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha256),
+                12 => SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha384),
+                13 => SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha512),
+                _ => SignatureAlgorithm::Unknown,
             },
             // 1.3.14.3.2.29: an old identifier of SHA1-RSA
-            [0x2b, 0x0e, 3, 2, 0x1d] => Scheme::Insecure("SHA1-RSA"),
+            [0x2b, 0x0e, 3, 2, 0x1d] => SignatureAlgorithm::Insecure("SHA1-RSA"),
             // 1.2.840.10045.4: ECDSA
-            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 1] => Scheme::Insecure("ECDSA-SHA1"),
-            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2] => Scheme::Ecdsa(Hash::Sha256),
-            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 3] => Scheme::Ecdsa(Hash::Sha384),
-            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 4] => Scheme::Ecdsa(Hash::Sha512),
-            [0x2b, 0x65, 0x70] if parameters.is_none() => Scheme::Ed25519,
-            _ => Scheme::Unknown,
+            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 1] => SignatureAlgorithm::Insecure("ECDSA-SHA1"),
+            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2] => {
+                SignatureAlgorithm::Ecdsa(HashAlgorithm::Sha256)
+            }
+            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 3] => {
+                SignatureAlgorithm::Ecdsa(HashAlgorithm::Sha384)
+            }
+            [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 4] => {
+                SignatureAlgorithm::Ecdsa(HashAlgorithm::Sha512)
+            }
+            [0x2b, 0x65, 0x70] if parameters.is_none() => SignatureAlgorithm::Ed25519,
+            _ => SignatureAlgorithm::Unknown,
         })
     }
 }
 
 /// Returns the hash function from RSASSA-PSS parameters. Like Go, requires the message and the mask
 /// to use the same function, and the salt to be as long as its digest.
-fn parse_pss_hash(parameters: Option<AnyRef<'_>>) -> Option<Hash> {
+fn parse_pss_hash(parameters: Option<AnyRef<'_>>) -> Option<HashAlgorithm> {
     let PssParameters { hash, mask, salt_bytes, trailer } = parameters?.decode_as().ok()?;
     let hash = parse_hash_algorithm(&hash)?;
     // 1.2.840.113549.1.1.8: MGF1
@@ -291,26 +301,26 @@ fn parse_pss_hash(parameters: Option<AnyRef<'_>>) -> Option<Hash> {
         .then_some(hash)
 }
 
-fn parse_hash_algorithm(algorithm: &Algorithm<'_>) -> Option<Hash> {
+fn parse_hash_algorithm(algorithm: &Algorithm<'_>) -> Option<HashAlgorithm> {
     if !algorithm.parameters.is_none_or(AnyRef::is_null) {
         return None;
     }
     // 2.16.840.1.101.3.4.2: NIST hash algorithms
     match algorithm.id.0.strip_prefix(&[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2])? {
-        [1] => Some(Hash::Sha256),
-        [2] => Some(Hash::Sha384),
-        [3] => Some(Hash::Sha512),
+        [1] => Some(HashAlgorithm::Sha256),
+        [2] => Some(HashAlgorithm::Sha384),
+        [3] => Some(HashAlgorithm::Sha512),
         _ => None,
     }
 }
 
-impl Hash {
+impl HashAlgorithm {
     /// Returns the length of a digest in bytes.
     fn digest_len(self) -> u8 {
         match self {
-            Hash::Sha256 => 32,
-            Hash::Sha384 => 48,
-            Hash::Sha512 => 64,
+            HashAlgorithm::Sha256 => 32,
+            HashAlgorithm::Sha384 => 48,
+            HashAlgorithm::Sha512 => 64,
         }
     }
 }
@@ -335,10 +345,11 @@ mod tests {
         let modulus = hex::decode(MODULUS).unwrap();
         let signature = hex::decode(SIGNATURE).unwrap();
         let key = PublicKey::Rsa { modulus, exponent: vec![1, 0, 1], bits: 1024 };
-        let pkcs1_scheme = Scheme::RsaPkcs1(Hash::Sha256);
+        let pkcs1_scheme = SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha256);
         assert_eq!(key.verify(pkcs1_scheme, b"etcd", &signature), Ok(()));
         assert!(key.verify(pkcs1_scheme, b"etce", &signature).is_err());
-        let result = key.verify(Scheme::RsaPss(Hash::Sha256), b"etcd", &signature);
+        let result =
+            key.verify(SignatureAlgorithm::RsaPss(HashAlgorithm::Sha256), b"etcd", &signature);
         let message = result.unwrap_err().to_string();
         assert!(message.contains("1024 bits") && message.contains("openssl genrsa"), "{message}");
     }

@@ -12,7 +12,7 @@ use crate::certificate::Certificate;
 use crate::errors::NEW_KEY_ADVICE;
 use crate::extensions::CertificatePurpose;
 use crate::handshake_error::{reject_client, reject_server, reject_signature};
-use crate::signature::{Curve, Hash, PublicKey, Scheme};
+use crate::signature::{Curve, HashAlgorithm, PublicKey, SignatureAlgorithm};
 
 /// Signature schemes for handshakes, in Go's order of preference.
 const SCHEMES: [SignatureScheme; 10] = [
@@ -93,16 +93,34 @@ fn verify_signature(
     }
 
     let (scheme, curve) = match signature.scheme {
-        SignatureScheme::RSA_PSS_SHA256 => (Scheme::RsaPss(Hash::Sha256), None),
-        SignatureScheme::RSA_PSS_SHA384 => (Scheme::RsaPss(Hash::Sha384), None),
-        SignatureScheme::RSA_PSS_SHA512 => (Scheme::RsaPss(Hash::Sha512), None),
-        SignatureScheme::RSA_PKCS1_SHA256 if !is_tls13 => (Scheme::RsaPkcs1(Hash::Sha256), None),
-        SignatureScheme::RSA_PKCS1_SHA384 if !is_tls13 => (Scheme::RsaPkcs1(Hash::Sha384), None),
-        SignatureScheme::RSA_PKCS1_SHA512 if !is_tls13 => (Scheme::RsaPkcs1(Hash::Sha512), None),
-        SignatureScheme::ECDSA_NISTP256_SHA256 => (Scheme::Ecdsa(Hash::Sha256), Some(Curve::P256)),
-        SignatureScheme::ECDSA_NISTP384_SHA384 => (Scheme::Ecdsa(Hash::Sha384), Some(Curve::P384)),
-        SignatureScheme::ECDSA_NISTP521_SHA512 => (Scheme::Ecdsa(Hash::Sha512), Some(Curve::P521)),
-        SignatureScheme::ED25519 => (Scheme::Ed25519, None),
+        SignatureScheme::RSA_PSS_SHA256 => {
+            (SignatureAlgorithm::RsaPss(HashAlgorithm::Sha256), None)
+        }
+        SignatureScheme::RSA_PSS_SHA384 => {
+            (SignatureAlgorithm::RsaPss(HashAlgorithm::Sha384), None)
+        }
+        SignatureScheme::RSA_PSS_SHA512 => {
+            (SignatureAlgorithm::RsaPss(HashAlgorithm::Sha512), None)
+        }
+        SignatureScheme::RSA_PKCS1_SHA256 if !is_tls13 => {
+            (SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha256), None)
+        }
+        SignatureScheme::RSA_PKCS1_SHA384 if !is_tls13 => {
+            (SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha384), None)
+        }
+        SignatureScheme::RSA_PKCS1_SHA512 if !is_tls13 => {
+            (SignatureAlgorithm::RsaPkcs1(HashAlgorithm::Sha512), None)
+        }
+        SignatureScheme::ECDSA_NISTP256_SHA256 => {
+            (SignatureAlgorithm::Ecdsa(HashAlgorithm::Sha256), Some(Curve::P256))
+        }
+        SignatureScheme::ECDSA_NISTP384_SHA384 => {
+            (SignatureAlgorithm::Ecdsa(HashAlgorithm::Sha384), Some(Curve::P384))
+        }
+        SignatureScheme::ECDSA_NISTP521_SHA512 => {
+            (SignatureAlgorithm::Ecdsa(HashAlgorithm::Sha512), Some(Curve::P521))
+        }
+        SignatureScheme::ED25519 => (SignatureAlgorithm::Ed25519, None),
         _ => return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into()),
     };
     // Before TLS 1.3, the name of a scheme does not determine the curve.

@@ -34,7 +34,7 @@ impl ClientTransport {
         let channel = connect::open_channel(endpoint, options).await?;
 
         let token_cell = TokenCell::default();
-        if let Some(credentials) = &options.login
+        if let Some(credentials) = &options.credentials
             && let Some(token) = authenticate(channel.clone(), credentials).await?
         {
             token_cell.set(&token)?;

@@ -209,7 +209,7 @@ impl ClusterChannel {
     /// Requests a token if the credentials contain a password. A member may accept a connection
     /// but never reply, so the remaining time is divided among the endpoints.
     async fn log_in(&self, channel: &Channel, deadline: Instant) -> Result<(), Status> {
-        let Some(credentials) = &self.0.options.login else { return Ok(()) };
+        let Some(credentials) = &self.0.options.credentials else { return Ok(()) };
 
         let endpoint_count = u32::try_from(self.0.endpoints.len()).unwrap_or(u32::MAX);
         let remaining_time = deadline.saturating_duration_since(Instant::now());
@@ -244,7 +244,7 @@ impl ClusterChannel {
     async fn try_schedule_login(&self, status: &Status, login_id: Option<u64>) -> bool {
         // A new token can only be obtained with both a user name and a password.
         let has_password = matches!(
-            &self.0.options.login,
+            &self.0.options.credentials,
             Some(ClientCredentials::Password { user, password })
                 if !user.is_empty() && !password.is_empty()
         );
@@ -253,7 +253,7 @@ impl ClusterChannel {
             // Users authenticated by certificate have no token, but their requests can
             // still carry a stale auth revision.
             AUTH_OLD_REVISION
-                if !matches!(self.0.options.login, Some(ClientCredentials::Token(_))) => {}
+                if !matches!(self.0.options.credentials, Some(ClientCredentials::Token(_))) => {}
             _ => return false,
         }
 

@@ -79,8 +79,7 @@ fn format_endpoint_errors(errors: &[(String, String)]) -> String {
 #[derive(Clone, Debug)]
 struct DialTarget {
     address: DialAddress,
-    // RENAME tls=uses_tls
-    tls: bool,
+    uses_tls: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -128,7 +127,8 @@ fn parse_unix_endpoint(endpoint: &str) -> Option<DialTarget> {
         _ => return None,
     };
     let path = path.strip_prefix("//").unwrap_or(path);
-    (!path.is_empty()).then(|| DialTarget { address: DialAddress::Unix(PathBuf::from(path)), tls })
+    (!path.is_empty())
+        .then(|| DialTarget { address: DialAddress::Unix(PathBuf::from(path)), uses_tls: tls })
 }
 
 /// Opens a channel that reconnects automatically.
@@ -273,8 +273,7 @@ pub async fn http_get(
 ///
 /// # Errors
 /// Fails if the endpoint is unreachable or the server's certificate cannot be verified.
-// RENAME probe=probe_endpoint
-pub async fn probe(endpoint: &str, options: &ClientOptions) -> std::io::Result<()> {
+pub async fn probe_endpoint(endpoint: &str, options: &ClientOptions) -> std::io::Result<()> {
     let connector = Connector::new(endpoint, options, b"h2").map_err(std::io::Error::other)?;
     connector.open(deadline_after(options.dial_timeout)).await.map(drop)
 }
@@ -294,8 +293,7 @@ impl Dialer {
     }
 
     /// Returns the `:scheme` and `:authority` to use in requests to this endpoint.
-    // RENAME origin=scheme_and_authority
-    pub fn origin(&self) -> (&'static str, String) {
+    pub fn scheme_and_authority(&self) -> (&'static str, String) {
         let scheme = if self.0.tls.is_some() { "https" } else { "http" };
         (scheme, self.0.target.authority())
     }
@@ -312,13 +310,13 @@ impl Dialer {
 fn wants_tls(options: &ClientOptions) -> bool {
     options.wants_tls
         || options.ca_file.is_some()
-        || options.identity.is_some()
+        || options.cert_and_key_files.is_some()
         || options.skip_verify
 }
 
 /// Returns whether a connection to `endpoint` would use TLS.
 pub(crate) fn has_tls(endpoint: &str, options: &ClientOptions) -> bool {
-    parse_endpoint(endpoint, wants_tls(options)).is_some_and(|target| target.tls)
+    parse_endpoint(endpoint, wants_tls(options)).is_some_and(|target| target.uses_tls)
 }
 
 /// Parses an endpoint. As in Go's client, only a URL's scheme (case-insensitive), host and port
@@ -326,7 +324,7 @@ pub(crate) fn has_tls(endpoint: &str, options: &ClientOptions) -> bool {
 fn parse_endpoint(endpoint: &str, wants_tls: bool) -> Option<DialTarget> {
     if let Some(target) = parse_unix_endpoint(endpoint) {
         // Unlike `http`, the scheme `unix` does not turn TLS off.
-        return Some(DialTarget { tls: target.tls || wants_tls, ..target });
+        return Some(DialTarget { uses_tls: target.uses_tls || wants_tls, ..target });
     }
 
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
@@ -343,7 +341,7 @@ fn parse_endpoint(endpoint: &str, wants_tls: bool) -> Option<DialTarget> {
     let host = if host.is_empty() { "localhost" } else { host };
     Some(DialTarget {
         address: DialAddress::Tcp { host: host.to_owned(), port: port.parse().ok()? },
-        tls,
+        uses_tls: tls,
     })
 }
 
@@ -364,7 +362,7 @@ fn build_tls_config(
     };
 
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    let mut config = match &options.identity {
+    let mut config = match &options.cert_and_key_files {
         None => builder.with_no_client_auth(),
         Some((cert_file, key_file)) => {
             let private_key =
@@ -459,13 +457,14 @@ impl Connector {
     ) -> Result<Connector, ConnectError> {
         let target = parse_endpoint(endpoint, wants_tls(options))
             .ok_or_else(|| ConnectError::InvalidEndpoint(endpoint.to_owned()))?;
-        if options.requires_tls && !target.tls {
+        if options.requires_tls && !target.uses_tls {
             return Err(ConnectError::TlsRequired(endpoint.to_owned()));
         }
 
-        let tls = if target.tls {
+        let tls = if target.uses_tls {
             let config = Arc::new(build_tls_config(options, alpn_protocol)?);
-            let cert_file = options.identity.as_ref().map(|(cert_file, _)| cert_file.clone());
+            let cert_file =
+                options.cert_and_key_files.as_ref().map(|(cert_file, _)| cert_file.clone());
             Some(TlsSettings { config, cert_file })
         } else {
             None
@@ -526,20 +525,23 @@ mod tests {
     fn endpoint_scheme_selects_tls() {
         assert!(matches!(
             parse_endpoint("127.0.0.1:2379", false),
-            Some(DialTarget { tls: false, .. })
+            Some(DialTarget { uses_tls: false, .. })
         ));
         assert!(matches!(
             parse_endpoint("127.0.0.1:2379", true),
-            Some(DialTarget { tls: true, .. })
+            Some(DialTarget { uses_tls: true, .. })
         ));
-        assert!(matches!(parse_endpoint("http://a:1/", true), Some(DialTarget { tls: false, .. })));
+        assert!(matches!(
+            parse_endpoint("http://a:1/", true),
+            Some(DialTarget { uses_tls: false, .. })
+        ));
         assert!(matches!(
             parse_endpoint("https://[::1]:2379", false),
-            Some(DialTarget { tls: true, .. })
+            Some(DialTarget { uses_tls: true, .. })
         ));
         assert!(matches!(
             parse_endpoint("unix:localhost:1", true),
-            Some(DialTarget { tls: true, .. })
+            Some(DialTarget { uses_tls: true, .. })
         ));
     }
 
@@ -557,7 +559,7 @@ mod tests {
                 matches!(&target.address, DialAddress::Unix(actual) if actual == Path::new(path)),
                 "{target:?}"
             );
-            assert_eq!((target.authority().as_str(), target.tls), (authority, tls));
+            assert_eq!((target.authority().as_str(), target.uses_tls), (authority, tls));
         }
     }
 
@@ -570,7 +572,7 @@ mod tests {
             ("http://user:word@etcd:2379/v3?a=b", "etcd:2379", false),
         ] {
             let target = parse_endpoint(url, false).expect(url);
-            assert_eq!((target.authority().as_str(), target.tls), (authority, tls), "{url}");
+            assert_eq!((target.authority().as_str(), target.uses_tls), (authority, tls), "{url}");
         }
     }
 

@@ -50,7 +50,7 @@ use stubs::{v3electionpb::election_client::ElectionClient, v3lockpb::lock_client
 
 pub use client_transport::ClientTransport;
 pub use cluster::is_transient;
-pub use connect::{ConnectError, DialedSocket, Dialer, http_get, probe};
+pub use connect::{ConnectError, DialedSocket, Dialer, http_get, probe_endpoint};
 pub use login::ClientCredentials;
 
 use client_transport::TransportKind;
@@ -81,15 +81,13 @@ pub struct ClientOptions {
     /// trust store.
     pub ca_file: Option<PathBuf>,
     /// Paths of the client certificate and its private key, both in PEM format.
-    // RENAME identity=cert_and_key_files
-    pub identity: Option<(PathBuf, PathBuf)>,
+    pub cert_and_key_files: Option<(PathBuf, PathBuf)>,
     /// Whether to accept any server certificate without verifying it.
     pub skip_verify: bool,
     /// Name that the server's certificate must be valid for, if it is not the endpoint's host.
     pub server_name: Option<String>,
     /// Credentials for all calls.
-    // RENAME login=credentials
-    pub login: Option<ClientCredentials>,
+    pub credentials: Option<ClientCredentials>,
     /// Whether `HTTPS_PROXY` and `NO_PROXY` apply, as in Go's client.
     pub uses_proxy_variables: bool,
 }
@@ -115,10 +113,10 @@ impl Default for ClientOptions {
             wants_tls: false,
             requires_tls: false,
             ca_file: None,
-            identity: None,
+            cert_and_key_files: None,
             skip_verify: false,
             server_name: None,
-            login: None,
+            credentials: None,
             uses_proxy_variables: false,
         }
     }

@@ -294,7 +294,8 @@ async fn detect_protocol_and_admit(
     let protocol_detection = async {
         let result = detect_protocol(accept_loop, listener, socket, admission).await;
         let Ok(Some(stream)) = &result else { return (result, false) };
-        let is_probe = listener.kind == ListenerKind::Metrics || stream.io.is_probe();
+        let is_probe =
+            listener.kind == ListenerKind::Metrics || stream.io.is_health_or_metrics_request();
         (result, !is_probe)
     };
     let mut protocol_detection = pin!(protocol_detection);

@@ -22,10 +22,10 @@ use std::time::{Duration, Instant};
 use hyper::server::conn::http2;
 use mainstay_limits::Limit;
 use mainstay_limits::memory::{
-    ClientBudget, MemoryAccount, MemoryBudget, PendingReservation, Reservation, STALL_TICKS,
+    ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation, PendingReservation, STALL_TICKS,
 };
 use mainstay_types::limits::{
-    CONNECTION_BYTES, PROGRESS_BYTES, RESET_CALLS_MAX, UNTRUSTED_GUARANTEED_BYTES,
+    CLIENT_PROGRESS_BYTES_MIN, CONNECTION_BYTES, RESET_CALLS_MAX, UNTRUSTED_GUARANTEED_BYTES,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -119,16 +119,15 @@ pub struct ConnectionAdmission {
     connection_id: u64,
     client: ClientBudget,
     /// Memory reserved for the fixed overhead of an open connection.
-    connection_memory: Cell<Option<Reservation>>,
+    connection_memory: Cell<Option<MemoryReservation>>,
     is_trusted: Cell<bool>,
     /// Whether received data is exempt from accounting, because another component limits it.
-    // RENAME is_exempt=is_exempt_from_accounting
-    is_exempt: Cell<bool>,
+    is_exempt_from_accounting: Cell<bool>,
     is_auth_disabled: Cell<bool>,
     /// Bytes charged to the connection since it was last idle.
     received_bytes: Cell<usize>,
     /// Memory reserved for the part of `received_bytes` above [`UNTRUSTED_GUARANTEED_BYTES`].
-    reservation: RefCell<Option<Reservation>>,
+    reservation: RefCell<Option<MemoryReservation>>,
     /// Memory that must be granted before reading can resume.
     pending_reservation: RefCell<Option<PendingReservation>>,
     /// Number of [`OpenRequest`]s.
@@ -163,7 +162,7 @@ impl ConnectionAdmission {
             client: ClientBudget::new(&control.budget, remote),
             connection_memory: Cell::default(),
             is_trusted: Cell::default(),
-            is_exempt: Cell::default(),
+            is_exempt_from_accounting: Cell::default(),
             is_auth_disabled: Cell::default(),
             received_bytes: Cell::default(),
             reservation: RefCell::default(),
@@ -191,18 +190,17 @@ impl ConnectionAdmission {
     /// Returns whether calls are charged to [`MemoryAccount::Untrusted`], so that reading pauses
     /// while that account is full.
     pub(crate) fn is_throttled(&self) -> bool {
-        !self.is_trusted.get() && !self.is_exempt.get()
+        !self.is_trusted.get() && !self.is_exempt_from_accounting.get()
     }
 
     /// Returns whether all received data is also charged to [`MemoryAccount::Untrusted`].
-    // RENAME charges_all_data=counts_data_as_untrusted
-    pub(crate) fn charges_all_data(&self) -> bool {
+    pub(crate) fn counts_data_as_untrusted(&self) -> bool {
         self.is_throttled() && !self.is_auth_disabled.get()
     }
 
     /// Returns whether an unauthenticated client is sending a large message or many small ones.
     pub fn has_large_untrusted_requests(&self) -> bool {
-        self.charges_all_data()
+        self.counts_data_as_untrusted()
             && (self.waiting_messages.get() > 0
                 || self.client.reserved_bytes(MemoryAccount::Untrusted) > 0)
     }
@@ -215,9 +213,8 @@ impl ConnectionAdmission {
 
     /// Sets whether received data is exempt from accounting because another component limits
     /// it. A snapshot from a peer that is not yet trusted may exceed the memory limit.
-    // RENAME set_exempt=set_exempt_from_accounting
-    pub fn set_exempt(&self, is_exempt: bool) {
-        self.is_exempt.set(is_exempt);
+    pub fn set_exempt_from_accounting(&self, is_exempt: bool) {
+        self.is_exempt_from_accounting.set(is_exempt);
         self.mark_idle();
     }
 
@@ -336,26 +333,25 @@ impl ConnectionAdmission {
     }
 
     /// Returns `Ready` once an untrusted connection has enough memory to continue reading.
-    // RENAME poll_read=poll_read_capacity
-    pub(crate) fn poll_read(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let reserved_bytes = self.reservation.borrow().as_ref().map_or(0, Reservation::bytes);
+    pub(crate) fn poll_read_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let reserved_bytes = self.reservation.borrow().as_ref().map_or(0, MemoryReservation::bytes);
         let unreserved_bytes =
             self.received_bytes.get().saturating_sub(UNTRUSTED_GUARANTEED_BYTES + reserved_bytes);
         let mut pending_reservation = self.pending_reservation.borrow_mut();
         if unreserved_bytes > 0 {
             // These bytes are already in memory, so only the next read can be delayed.
-            self.hold_until_idle(
+            self.keep_reserved_until_idle(
                 self.client.force_reserve(MemoryAccount::Untrusted, unreserved_bytes),
             );
             pending_reservation.get_or_insert_with(|| {
-                self.client.reserve(MemoryAccount::Untrusted, PROGRESS_BYTES)
+                self.client.reserve(MemoryAccount::Untrusted, CLIENT_PROGRESS_BYTES_MIN)
             });
         }
 
         if let Some(future) = &mut *pending_reservation {
             let result = ready!(Pin::new(future).poll(cx));
             if let Ok(reservation) = result {
-                self.hold_until_idle(reservation);
+                self.keep_reserved_until_idle(reservation);
             }
         }
         *pending_reservation = None;
@@ -363,8 +359,7 @@ impl ConnectionAdmission {
     }
 
     /// Adds `extra_memory` to the reservation for received data, and resumes reading.
-    // RENAME hold_until_idle=keep_reserved_until_idle
-    pub(crate) fn hold_until_idle(&self, extra_memory: Reservation) {
+    pub(crate) fn keep_reserved_until_idle(&self, extra_memory: MemoryReservation) {
         match &mut *self.reservation.borrow_mut() {
             Some(reservation) => reservation.merge(extra_memory),
             empty_slot => empty_slot.insert(extra_memory).set_awaiting_client(true),
@@ -380,16 +375,14 @@ impl ConnectionAdmission {
     }
 
     /// Charges buffered data to an untrusted connection, unless authentication is disabled.
-    // RENAME count_received=charge_buffered_bytes
-    pub(crate) fn count_received(&self, bytes: usize) {
+    pub(crate) fn charge_buffered_bytes(&self, bytes: usize) {
         if !self.is_auth_disabled.get() {
-            self.count_call_memory(bytes);
+            self.charge_call_memory(bytes);
         }
     }
 
     /// Charges the memory used by new calls, if the connection is throttled.
-    // RENAME count_call_memory=charge_call_memory
-    pub(crate) fn count_call_memory(&self, bytes: usize) {
+    pub(crate) fn charge_call_memory(&self, bytes: usize) {
         if self.is_throttled() {
             self.received_bytes.set(self.received_bytes.get().saturating_add(bytes));
         }

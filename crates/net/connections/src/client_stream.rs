@@ -29,11 +29,10 @@ impl ClientStream {
     }
 
     /// Returns whether the first request is for a health or metrics endpoint.
-    // RENAME is_probe=is_health_or_metrics_request
-    pub(crate) fn is_probe(&self) -> bool {
+    pub(crate) fn is_health_or_metrics_request(&self) -> bool {
         match self {
-            ClientStream::Plain(io) => io.is_probe(),
-            ClientStream::Tls(io) => io.is_probe(),
+            ClientStream::Plain(io) => io.is_health_or_metrics_request(),
+            ClientStream::Tls(io) => io.is_health_or_metrics_request(),
         }
     }
 

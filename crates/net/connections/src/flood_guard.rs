@@ -16,7 +16,7 @@ use mainstay_env_os::wake_after_io;
 use mainstay_limits::Limit;
 use mainstay_limits::memory::MemoryAccount;
 use mainstay_types::limits::{
-    CALL_BYTES, FRAMES_PER_POLL_MAX, PROGRESS_BYTES, UNTRUSTED_HEADERS_FACTOR,
+    CALL_BYTES, CLIENT_PROGRESS_BYTES_MIN, FRAMES_PER_POLL_MAX, UNTRUSTED_HEADERS_FACTOR,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -26,10 +26,9 @@ use super::ping_policy::PingPolicy;
 /// Notifies a [`FloodGuard`] when a new poll of its task starts. The guard cannot infer this,
 /// because hyper reads again after each new call, even if the last read returned `Pending`.
 #[derive(Clone, Default)]
-// RENAME PollTick=PollStartSignal
-pub struct PollTick(Rc<Cell<bool>>);
+pub struct PollStartSignal(Rc<Cell<bool>>);
 
-impl PollTick {
+impl PollStartSignal {
     /// Marks the beginning of a poll.
     pub fn begin(&self) {
         self.0.set(true);
@@ -42,7 +41,7 @@ pub struct FloodGuard<IO> {
     admission: Rc<ConnectionAdmission>,
     /// The call count at the time when writes started to block. `None` while they succeed.
     calls_when_blocked: Option<u64>,
-    poll_start: PollTick,
+    poll_start: PollStartSignal,
     /// `None` for HTTP/1.
     frame_counter: Option<FrameCounter>,
 }
@@ -50,7 +49,7 @@ pub struct FloodGuard<IO> {
 impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
     pub fn http1(io: IO, admission: Rc<ConnectionAdmission>) -> FloodGuard<IO> {
-        let poll_start = PollTick::default();
+        let poll_start = PollStartSignal::default();
         FloodGuard { io, admission, calls_when_blocked: None, poll_start, frame_counter: None }
     }
 
@@ -59,7 +58,7 @@ impl<IO> FloodGuard<IO> {
     pub fn http2(
         io: IO,
         admission: Rc<ConnectionAdmission>,
-        poll_start: PollTick,
+        poll_start: PollStartSignal,
         ping_policy: Option<PingPolicy>,
     ) -> FloodGuard<IO> {
         FloodGuard {
@@ -90,7 +89,7 @@ impl<IO> FloodGuard<IO> {
 }
 
 impl<IO: AsyncRead + Unpin> FloodGuard<IO> {
-    /// Reads at most [`PROGRESS_BYTES`], and never past the next frame header.
+    /// Reads at most [`CLIENT_PROGRESS_BYTES_MIN`], and never past the next frame header.
     fn poll_read_throttled(
         &mut self,
         cx: &mut Context<'_>,
@@ -101,7 +100,7 @@ impl<IO: AsyncRead + Unpin> FloodGuard<IO> {
             Some(counter) => counter.skip_bytes + FRAME_HEADER_BYTES - counter.header_len,
             None => usize::MAX,
         };
-        let capacity = frame_limit.min(PROGRESS_BYTES).min(buf.remaining());
+        let capacity = frame_limit.min(CLIENT_PROGRESS_BYTES_MIN).min(buf.remaining());
 
         let mut limited_buf = ReadBuf::new(buf.initialize_unfilled_to(capacity));
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut limited_buf))?;
@@ -128,7 +127,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
         }
 
         if this.admission.is_throttled() {
-            ready!(this.admission.poll_read(cx));
+            ready!(this.admission.poll_read_capacity(cx));
             ready!(this.poll_read_throttled(cx, buf))?;
         } else {
             ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
@@ -140,7 +139,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
                 Poll::Ready(frame_counter.count_frames(new_bytes, &this.admission))
             }
             None => {
-                this.admission.count_received(new_bytes.len());
+                this.admission.charge_buffered_bytes(new_bytes.len());
                 Poll::Ready(Ok(()))
             }
         }
@@ -255,7 +254,7 @@ impl FrameCounter {
                     // In the worst case, every compressed byte expands to a header field.
                     let field_count =
                         std::mem::take(&mut self.header_fragment_len).min(FIELDS_PER_CALL_MAX);
-                    admission.count_call_memory(UNTRUSTED_HEADERS_FACTOR * field_count);
+                    admission.charge_call_memory(UNTRUSTED_HEADERS_FACTOR * field_count);
                 }
                 continue;
             }
@@ -283,7 +282,7 @@ impl FrameCounter {
         match frame_type {
             HEADERS => {
                 self.call_count += 1;
-                admission.count_call_memory(CALL_BYTES);
+                admission.charge_call_memory(CALL_BYTES);
                 self.header_block_len = 0;
                 self.count_header_fragment(payload_len, admission);
                 if let Some(ping_policy) = &mut self.ping_policy {
@@ -296,7 +295,7 @@ impl FrameCounter {
                 return Ok(());
             }
             DATA if payload_len > 0 => {
-                admission.count_received(FRAME_OVERHEAD_BYTES + payload_len);
+                admission.charge_buffered_bytes(FRAME_OVERHEAD_BYTES + payload_len);
                 return Ok(());
             }
             PING if flags & ACK == 0 => {
@@ -312,7 +311,7 @@ impl FrameCounter {
     }
 
     fn count_header_fragment(&mut self, fragment_len: usize, admission: &ConnectionAdmission) {
-        admission.count_received(fragment_len);
+        admission.charge_buffered_bytes(fragment_len);
         self.header_fragment_len = fragment_len;
 
         let previous_len = self.header_block_len;

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 /// HTTP/2 keepalive (`--grpc-keepalive-interval`, `-timeout`, `-min-time`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME KeepaliveConfig=Http2Keepalive
-pub struct KeepaliveConfig {
+pub struct Http2Keepalive {
     /// Idle time after which the server pings a connection. `None` disables pings.
     pub interval: Option<Duration>,
     /// Time after which a connection with an unanswered ping is closed.
@@ -14,10 +13,10 @@ pub struct KeepaliveConfig {
     pub min_time: Duration,
 }
 
-impl Default for KeepaliveConfig {
+impl Default for Http2Keepalive {
     /// Returns upstream's defaults.
-    fn default() -> KeepaliveConfig {
-        KeepaliveConfig {
+    fn default() -> Http2Keepalive {
+        Http2Keepalive {
             interval: Some(Duration::from_secs(2 * 60 * 60)),
             timeout: Duration::from_secs(20),
             min_time: Duration::from_secs(5),

@@ -50,9 +50,9 @@ pub use authority::AuthorityFilter;
 pub use client_stream::ClientStream;
 pub use coalesce::CoalescedWrites;
 pub use connection_permit::acquire_connection_permit;
-pub use flood_guard::{FloodGuard, PollTick};
+pub use flood_guard::{FloodGuard, PollStartSignal};
 pub use http1::{Http1Connection, serve_http1};
-pub use keepalive::KeepaliveConfig;
+pub use keepalive::Http2Keepalive;
 pub use listener::{Acceptor, ListenerKind, ServerListener, bind_tcp};
 pub use messages::{GrpcMessageReader, MessageReservation, reject_excess_call, too_large_status};
 pub use metrics::add_limit_metrics;
@@ -72,8 +72,7 @@ pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Sen
 /// Fuzzer entry point: runs an HTTP/2 client's bytes through the filters in chunks of `chunk_len`.
 /// Returns the bytes that h2 would read.
 #[doc(hidden)]
-// RENAME filter_http2=fuzz_http2_filters
-pub fn filter_http2(bytes: &[u8], chunk_len: usize) -> Vec<u8> {
+pub fn fuzz_http2_filters(bytes: &[u8], chunk_len: usize) -> Vec<u8> {
     let admission = ConnectionAdmission::default();
     let mut frame_counter = flood_guard::FrameCounter::new(None);
     let mut rewriter = authority::HeaderRewriter::new();

@@ -15,7 +15,7 @@ use mainstay_grpc::{
 };
 use mainstay_limits::Limit;
 use mainstay_limits::memory::{
-    ClientBudget, MemoryAccount, PendingReservation, Reservation, ReservationTooLarge,
+    ClientBudget, MemoryAccount, MemoryReservation, PendingReservation, ReservationTooLarge,
 };
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
 
@@ -47,7 +47,7 @@ pub struct MessageReservation {
     account: Option<MemoryAccount>,
     /// The message length that memory was reserved for, or 0 if there is no reservation.
     reserved_len: usize,
-    reservation: Option<Reservation>,
+    reservation: Option<MemoryReservation>,
     queued_message: Option<QueuedMessage>,
 }
 
@@ -55,7 +55,7 @@ pub struct MessageReservation {
 struct QueuedMessage {
     pending_reservation: PendingReservation,
     /// Memory reserved for the data that flow control lets through while the message waits.
-    _window_memory: Option<Reservation>,
+    _window_memory: Option<MemoryReservation>,
 }
 
 impl MessageReservation {
@@ -88,7 +88,7 @@ impl MessageReservation {
         let exceeds_untrusted_account =
             || bytes > admission.client().budget().max_reservation_bytes(MemoryAccount::Untrusted);
         let is_trusted = admission.is_trusted()
-            || (!admission.charges_all_data() && exceeds_untrusted_account());
+            || (!admission.counts_data_as_untrusted() && exceeds_untrusted_account());
         self.account.unwrap_or(if is_trusted {
             MemoryAccount::Requests
         } else {
@@ -115,7 +115,7 @@ impl MessageReservation {
         let client = admission.client();
         let mut required_bytes = length.saturating_mul(MESSAGE_COPIES);
         let account = self.select_memory_account(&admission, required_bytes);
-        if admission.charges_all_data() {
+        if admission.counts_data_as_untrusted() {
             // Do not reject the message for its size, because the client may need to learn that
             // its token has expired. Everything that it sends is charged anyway.
             required_bytes = required_bytes.min(client.budget().max_reservation_bytes(account));
@@ -145,8 +145,8 @@ impl MessageReservation {
         };
 
         self.reserved_len = length;
-        if admission.charges_all_data() && account == MemoryAccount::Untrusted {
-            admission.hold_until_idle(reservation);
+        if admission.counts_data_as_untrusted() && account == MemoryAccount::Untrusted {
+            admission.keep_reserved_until_idle(reservation);
         } else {
             self.reservation.insert(reservation).set_awaiting_client(true);
         }
@@ -162,8 +162,7 @@ impl MessageReservation {
     }
 
     /// Records that part of the message has arrived, which counts as progress by the client.
-    // RENAME count_received=record_received_bytes
-    pub fn count_received(&self, bytes: usize) {
+    pub fn record_received_bytes(&self, bytes: usize) {
         if let Some(reservation) = &self.reservation {
             reservation.record_progress(bytes);
         }
@@ -180,9 +179,9 @@ impl MessageReservation {
         if message.len() <= SMALL_MESSAGE_BYTES_MAX {
             return message;
         }
-        if admission.charges_all_data() {
+        if admission.counts_data_as_untrusted() {
             // Charge the decompressed size, because a few received bytes can expand to megabytes.
-            admission.count_received(message.len());
+            admission.charge_buffered_bytes(message.len());
             return message;
         }
 
@@ -224,13 +223,13 @@ impl Drop for MessageReservation {
 fn reserve_stream_window(
     admission: &ConnectionAdmission,
     message_len: usize,
-) -> Result<Option<Reservation>, Status> {
+) -> Result<Option<MemoryReservation>, Status> {
     let client = admission.client();
     // Doubled, because each frame keeps alive the whole buffer that it arrived in.
     let window_bytes = 2 * message_len.min(stream_window(client.budget()) as usize);
 
     let mut window_memory = None;
-    if !admission.charges_all_data() {
+    if !admission.counts_data_as_untrusted() {
         window_memory = client.try_reserve(MemoryAccount::Calls, window_bytes);
         if window_memory.is_none() {
             return Err(reject_excess_call(client));
@@ -372,7 +371,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
                 // The error message matches grpc-go.
                 None => return Poll::Ready(Err(Status::internal("unexpected EOF"))),
             }
-            self.reservation.count_received(self.chunk.len());
+            self.reservation.record_received_bytes(self.chunk.len());
         }
     }
 }

@@ -62,8 +62,7 @@ impl<IO: AsyncRead + Unpin> RewindStream<IO> {
 
 impl<IO> RewindStream<IO> {
     /// Returns whether the stream starts with a request for a health or metrics endpoint.
-    // RENAME is_probe=is_health_or_metrics_request
-    pub(crate) fn is_probe(&self) -> bool {
+    pub(crate) fn is_health_or_metrics_request(&self) -> bool {
         let Some(path) = self.prefix.strip_prefix(b"GET /") else { return false };
         ["livez", "readyz", "health", "metrics"]
             .iter()

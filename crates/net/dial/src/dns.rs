@@ -103,7 +103,7 @@ impl DnsClient {
     /// Fails if the name has no records, no server replies, or a record has an invalid host name.
     pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, DnsLookupError> {
         let mut last_failure = QueryFailure { cause: QueryError::NoSuchHost, server: None };
-        for full_name in self.conf.full_names(name) {
+        for full_name in self.conf.qualified_names(name) {
             match self.query_servers(&full_name, Rtype::SRV).await {
                 Ok(DnsReply { mut records, .. }) => {
                     records.sort_by_key(|record| (record.priority, u16::MAX - record.weight));

@@ -42,8 +42,7 @@ impl MessageEncoding {
     /// # Errors
     /// Returns `Internal`, with grpc-go's message, if the flag is unknown or contradicts the
     /// `grpc-encoding` header.
-    // RENAME check_flag=check_compression_flag
-    pub(crate) fn check_flag(self, flag: u8) -> Result<(), Status> {
+    pub(crate) fn check_compression_flag(self, flag: u8) -> Result<(), Status> {
         match (flag, self) {
             (0, _) | (1, MessageEncoding::Gzip) => Ok(()),
             (1, MessageEncoding::Identity) => {

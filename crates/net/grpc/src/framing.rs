@@ -30,7 +30,7 @@ pub fn first_message_len(
 ) -> Result<Option<usize>, Status> {
     let Some((prefix, rest)) = bytes.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     let [flag, length_bytes @ ..] = *prefix;
-    encoding.check_flag(flag)?;
+    encoding.check_compression_flag(flag)?;
 
     let len = u32::from_be_bytes(length_bytes) as usize;
     if len > max_bytes {

@@ -18,7 +18,9 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use mainstay_types::format_bytes;
-use mainstay_types::limits::{MEMORY_BASE_BYTES, PROGRESS_BYTES, SMALL_RESERVATION_BYTES_MAX};
+use mainstay_types::limits::{
+    CLIENT_PROGRESS_BYTES_MIN, MEMORY_BASE_BYTES, SMALL_RESERVATION_BYTES_MAX,
+};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -116,7 +118,7 @@ struct QueuePosition {
     arrival_number: usize,
 }
 
-type GrantResult = Result<Reservation, ReservationTooLarge>;
+type GrantResult = Result<MemoryReservation, ReservationTooLarge>;
 
 #[derive(Debug)]
 struct MemoryWaiter {
@@ -185,8 +187,7 @@ impl MemoryBudget {
     }
 
     /// Returns the name of the client with the most memory in `account`, and its usage in bytes.
-    // RENAME largest_holder=largest_consumer
-    pub fn largest_holder(&self, account: MemoryAccount) -> Option<(String, usize)> {
+    pub fn largest_consumer(&self, account: MemoryAccount) -> Option<(String, usize)> {
         let clients: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
         let top_client = clients
             .into_iter()
@@ -374,10 +375,10 @@ impl ClientBudget {
     }
 
     /// Creates the reservation for `bytes` that were already charged to `account`.
-    fn create_reservation(&self, account: MemoryAccount, bytes: usize) -> Reservation {
+    fn create_reservation(&self, account: MemoryAccount, bytes: usize) -> MemoryReservation {
         self.usage(account).bytes.fetch_add(bytes, Relaxed);
         self.usage(account).reservation_count.fetch_add(1, Relaxed);
-        Reservation {
+        MemoryReservation {
             client: self.clone(),
             account,
             bytes,
@@ -388,7 +389,7 @@ impl ClientBudget {
 
     /// Reserves `bytes` if they fit immediately. Only small reservations and light clients may
     /// bypass queued reservations.
-    pub fn try_reserve(&self, account: MemoryAccount, bytes: usize) -> Option<Reservation> {
+    pub fn try_reserve(&self, account: MemoryAccount, bytes: usize) -> Option<MemoryReservation> {
         let budget = self.budget();
         let max_fill_eighths = self.max_fill_eighths(account, bytes);
         let may_proceed = max_fill_eighths > 6 || budget.waiter_count(account) == 0;
@@ -399,7 +400,11 @@ impl ClientBudget {
     }
 
     /// Reserves `bytes` for work that cannot wait. Bypasses the queue, and may fill the account.
-    pub fn try_reserve_urgent(&self, account: MemoryAccount, bytes: usize) -> Option<Reservation> {
+    pub fn try_reserve_urgent(
+        &self,
+        account: MemoryAccount,
+        bytes: usize,
+    ) -> Option<MemoryReservation> {
         self.try_reserve_with_fill_limit(account, bytes, 8)
     }
 
@@ -408,7 +413,7 @@ impl ClientBudget {
         account: MemoryAccount,
         bytes: usize,
         max_fill_eighths: usize,
-    ) -> Option<Reservation> {
+    ) -> Option<MemoryReservation> {
         if self.budget().try_charge(account, bytes, max_fill_eighths) {
             Some(self.create_reservation(account, bytes))
         } else {
@@ -417,7 +422,7 @@ impl ClientBudget {
     }
 
     /// Reserves `bytes` that are already allocated, even if that overdraws the account.
-    pub fn force_reserve(&self, account: MemoryAccount, bytes: usize) -> Reservation {
+    pub fn force_reserve(&self, account: MemoryAccount, bytes: usize) -> MemoryReservation {
         self.budget().used_bytes[account as usize].fetch_add(bytes, SeqCst);
         self.create_reservation(account, bytes)
     }
@@ -494,7 +499,7 @@ impl ClientBudget {
 
         let awaiting_client_count = usage.awaiting_client_count.load(Relaxed);
         if awaiting_client_count == 0
-            || usage.transferred_bytes.load(Relaxed) >= PROGRESS_BYTES * timeout_factor
+            || usage.transferred_bytes.load(Relaxed) >= CLIENT_PROGRESS_BYTES_MIN * timeout_factor
         {
             usage.transferred_bytes.store(0, Relaxed);
             usage.stalled_ticks.store(0, Relaxed);
@@ -582,8 +587,7 @@ impl Drop for PendingReservation {
 
 /// Reserved memory, which is returned to its account when dropped.
 #[derive(Debug)]
-// RENAME Reservation=MemoryReservation
-pub struct Reservation {
+pub struct MemoryReservation {
     client: ClientBudget,
     account: MemoryAccount,
     bytes: usize,
@@ -591,7 +595,7 @@ pub struct Reservation {
     is_shared: bool,
 }
 
-impl Reservation {
+impl MemoryReservation {
     /// Returns the size of the reservation in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -627,7 +631,7 @@ impl Reservation {
     }
 
     /// Absorbs `other`, which must belong to the same client and account.
-    pub fn merge(&mut self, mut other: Reservation) {
+    pub fn merge(&mut self, mut other: MemoryReservation) {
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
@@ -647,7 +651,7 @@ impl Reservation {
             let previous_count = usage.awaiting_client_count.fetch_sub(1, Relaxed);
             if previous_count == 1 {
                 // The client has caught up. Credit enough progress to reset the tick count.
-                let progress_bytes = PROGRESS_BYTES * READ_TIMEOUT_FACTOR as usize;
+                let progress_bytes = CLIENT_PROGRESS_BYTES_MIN * READ_TIMEOUT_FACTOR as usize;
                 self.client.record_progress(self.account, progress_bytes);
             }
         }
@@ -668,11 +672,11 @@ impl Reservation {
 
     /// Ties the reservation to `bytes`, so that it is released when the last slice is dropped.
     pub fn attach(self, bytes: Bytes) -> Bytes {
-        bytes_with_source(bytes, self)
+        bytes_with_owner(bytes, self)
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.set_awaiting_client(false);
         // Removes this reservation from the client's count, unless that was already done.
@@ -682,8 +686,7 @@ impl Drop for Reservation {
 }
 
 /// Converts `data` to [`Bytes`] that keep `owner` alive, along with any memory reservation in it.
-// RENAME bytes_with_source=bytes_with_owner
-pub fn bytes_with_source(data: impl Into<Bytes>, owner: impl Send + 'static) -> Bytes {
+pub fn bytes_with_owner(data: impl Into<Bytes>, owner: impl Send + 'static) -> Bytes {
     struct BytesWithOwner<S> {
         bytes: Bytes,
         _owner: S,

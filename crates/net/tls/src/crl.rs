@@ -22,7 +22,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::errors::{CertificateRejection, CrlError};
-use super::expiry::{TlsExpiryTracker, TlsMaterial, first_to_expire};
+use super::expiry::{TlsExpiryTracker, TlsFileKind, first_to_expire};
 
 /// The revocation file, which is reloaded when it changes, and the open connections to check.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ impl RevocationList {
         let file = Mutex::new(FileReloader::new([path]));
         let CrlFile { serials, validity } = CrlFile::read(path)?;
         let expiry = Arc::clone(expiry);
-        expiry.update(side, TlsMaterial::Revocations, path, validity);
+        expiry.update(side, TlsFileKind::Revocations, path, validity);
 
         let state =
             RevocationState { serials, connections: BTreeMap::new(), next_connection_id: 0 };
@@ -139,7 +139,7 @@ impl RevocationList {
             None => return,
             Some(Ok(crl_file)) => crl_file,
             Some(Err(error)) => {
-                self.expiry.count_failure(self.side);
+                self.expiry.record_reload_failure(self.side);
                 tracing::warn!(
                     path = %self.path.display(),
                     %error,
@@ -148,7 +148,7 @@ impl RevocationList {
                 return;
             }
         };
-        self.expiry.update(self.side, TlsMaterial::Revocations, &self.path, crl_file.validity);
+        self.expiry.update(self.side, TlsFileKind::Revocations, &self.path, crl_file.validity);
 
         let revoked_count = crl_file.serials.len();
         let mut state = self.state.lock();

@@ -20,8 +20,7 @@ const SECS_PER_DAY: i64 = 24 * 3600;
 
 /// Kinds of files that expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME TlsMaterial=TlsFileKind
-pub enum TlsMaterial {
+pub enum TlsFileKind {
     /// The certificate of this member, with its chain.
     Certificate,
     /// Certificates of the trusted CAs.
@@ -30,13 +29,13 @@ pub enum TlsMaterial {
     Revocations,
 }
 
-impl TlsMaterial {
+impl TlsFileKind {
     /// Returns the name used in metric labels and log fields.
     pub fn name(self) -> &'static str {
         match self {
-            TlsMaterial::Certificate => "certificate",
-            TlsMaterial::Authority => "authority",
-            TlsMaterial::Revocations => "crl",
+            TlsFileKind::Certificate => "certificate",
+            TlsFileKind::Authority => "authority",
+            TlsFileKind::Revocations => "crl",
         }
     }
 }
@@ -53,14 +52,14 @@ pub(super) fn first_to_expire(
 /// another one is valid, because CA files often keep old entries after a rotation.
 pub(super) fn certificate_file_validity(
     certs: &[CertificateDer<'_>],
-    file_kind: TlsMaterial,
+    file_kind: TlsFileKind,
 ) -> Option<ValidityPeriod> {
     let now = unix_now();
     let mut validity_periods: Vec<ValidityPeriod> = certs
         .iter()
         .filter_map(|cert| Some(Certificate::from_der(cert).ok()?.validity()))
         .collect();
-    if file_kind == TlsMaterial::Authority
+    if file_kind == TlsFileKind::Authority
         && validity_periods.iter().any(|validity| validity.not_after > now)
     {
         validity_periods.retain(|validity| validity.not_after > now);
@@ -79,8 +78,7 @@ fn warning_lead_time_secs(validity: ValidityPeriod) -> i64 {
 struct FileKey {
     /// `client` or `peer`.
     side: &'static str,
-    // RENAME material=kind
-    material: TlsMaterial,
+    kind: TlsFileKind,
     path: PathBuf,
 }
 
@@ -113,8 +111,7 @@ pub struct TlsFileExpiry {
     /// `client` or `peer`.
     pub side: &'static str,
     /// Content of the file.
-    // RENAME material=kind
-    pub material: TlsMaterial,
+    pub kind: TlsFileKind,
     /// Path of the file.
     pub path: PathBuf,
     /// End of the validity period, in Unix seconds.
@@ -131,12 +128,12 @@ impl TlsExpiryTracker {
     pub(super) fn update(
         &self,
         side: &'static str,
-        file_kind: TlsMaterial,
+        file_kind: TlsFileKind,
         path: &Path,
         validity: Option<ValidityPeriod>,
     ) {
         let mut files = self.files.lock();
-        let key = FileKey { side, material: file_kind, path: path.to_owned() };
+        let key = FileKey { side, kind: file_kind, path: path.to_owned() };
         match validity {
             None => {
                 files.remove(&key);
@@ -154,8 +151,7 @@ impl TlsExpiryTracker {
     }
 
     /// Counts a failed reload.
-    // RENAME count_failure=record_reload_failure
-    pub(super) fn count_failure(&self, side: &'static str) {
+    pub(super) fn record_reload_failure(&self, side: &'static str) {
         *self.failures.lock().entry(side).or_default() += 1;
     }
 
@@ -163,7 +159,7 @@ impl TlsExpiryTracker {
     pub fn entries(&self) -> Vec<TlsFileExpiry> {
         let to_entry = |(key, file): (&FileKey, &TrackedFile)| TlsFileExpiry {
             side: key.side,
-            material: key.material,
+            kind: key.kind,
             path: key.path.clone(),
             expires_at: file.validity.not_after,
         };
@@ -179,13 +175,13 @@ impl TlsExpiryTracker {
     /// an additional one as soon as the file expires.
     pub fn warn_if_expiring(&self) {
         for ExpiryWarning { file, remaining_secs } in self.take_due_warnings(unix_now()) {
-            let FileKey { side, material: file_kind, path } = file;
+            let FileKey { side, kind: file_kind, path } = file;
             let display_path = path.display();
             let seconds = remaining_secs.max(0);
             let days = seconds / SECS_PER_DAY;
 
             match (file_kind, remaining_secs > 0) {
-                (TlsMaterial::Revocations, true) => mainstay_events::emit!(
+                (TlsFileKind::Revocations, true) => mainstay_events::emit!(
                     self.events,
                     Certificate,
                     warn,
@@ -195,7 +191,7 @@ impl TlsExpiryTracker {
                     seconds = seconds,
                     "certificate revocation list is due for an update soon"
                 ),
-                (TlsMaterial::Revocations, false) => mainstay_events::emit!(
+                (TlsFileKind::Revocations, false) => mainstay_events::emit!(
                     self.events,
                     Certificate,
                     warn,
@@ -261,7 +257,7 @@ mod tests {
     fn certificate_warning_repeats_daily_and_at_expiry() {
         let expiry = TlsExpiryTracker::default();
         let one_year = ValidityPeriod { not_before: 0, not_after: 365 * SECS_PER_DAY };
-        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_year));
+        expiry.update("client", TlsFileKind::Certificate, Path::new("a"), Some(one_year));
         let warnings_at = |now: i64| -> Vec<i64> {
             expiry.take_due_warnings(now).iter().map(|warning| warning.remaining_secs).collect()
         };
@@ -280,13 +276,13 @@ mod tests {
         assert_eq!(warnings_at(expires_at), [0], "expiry is reported immediately");
         assert_eq!(warnings_at(expires_at + 1), [0_i64; 0]);
         // Loading the same file for another listener does not cause a new warning.
-        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_year));
+        expiry.update("client", TlsFileKind::Certificate, Path::new("a"), Some(one_year));
         assert_eq!(warnings_at(expires_at + 2), [0_i64; 0]);
 
         // A new certificate has its own warning period.
         let one_day =
             ValidityPeriod { not_before: expires_at, not_after: expires_at + SECS_PER_DAY };
-        expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_day));
+        expiry.update("client", TlsFileKind::Certificate, Path::new("a"), Some(one_day));
         assert_eq!(
             warnings_at(expires_at + SECS_PER_DAY / 2),
             [0_i64; 0],

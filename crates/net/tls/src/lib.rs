@@ -31,7 +31,7 @@ pub use allowlist::{CertificateAllowList, common_name};
 pub use client::ClientTls;
 pub use crl::{RevocationGuard, run_until_revoked};
 pub use errors::CertificateRejection;
-pub use expiry::{TlsExpiryTracker, TlsFileExpiry, TlsMaterial};
+pub use expiry::{TlsExpiryTracker, TlsFileExpiry, TlsFileKind};
 pub use load::TlsError;
 pub use mainstay_types::TlsVersion;
 pub use reload::TlsReloadThread;
@@ -166,7 +166,7 @@ impl<C> ReloadableConfig<C> {
                 );
             }
             Some(Err(error)) => {
-                self.settings.expiry.count_failure(self.settings.side());
+                self.settings.expiry.record_reload_failure(self.settings.side());
                 mainstay_events::emit!(
                     self.settings.expiry.events,
                     Certificate,

@@ -18,7 +18,7 @@ use rustls_pki_types::CertificateDer;
 
 use super::allowlist::{AllowListClientVerifier, AllowListServerVerifier};
 use super::crl::RevocationList;
-use super::expiry::{TlsMaterial, certificate_file_validity};
+use super::expiry::{TlsFileKind, certificate_file_validity};
 use super::{TlsSettings, TlsVersion};
 
 /// Reasons why TLS cannot be configured. Each names the flag and the file.
@@ -107,14 +107,14 @@ fn record_expiry_times(
 ) {
     let side = settings.side();
     let expiry = &settings.expiry;
-    let validity = certificate_file_validity(certs, TlsMaterial::Certificate);
-    expiry.update(side, TlsMaterial::Certificate, &settings.cert_file, validity);
+    let validity = certificate_file_validity(certs, TlsFileKind::Certificate);
+    expiry.update(side, TlsFileKind::Certificate, &settings.cert_file, validity);
     if let Some(path) = &settings.trusted_ca_file {
         expiry.update(
             side,
-            TlsMaterial::Authority,
+            TlsFileKind::Authority,
             path,
-            certificate_file_validity(ca_certs, TlsMaterial::Authority),
+            certificate_file_validity(ca_certs, TlsFileKind::Authority),
         );
     }
 }

@@ -136,12 +136,12 @@ impl OperatorContext {
         let probe_options = ClientOptions {
             skip_verify: true,
             receive_bytes_max: 16 << 20,
-            identity: cert_and_key_paths("apiserver-kubelet-client"),
+            cert_and_key_files: cert_and_key_paths("apiserver-kubelet-client"),
             ..ClientOptions::default()
         };
         let etcd = EtcdClientPool::new(ClientOptions {
             ca_file: Some(files.kubernetes_path("pki/etcd/ca.crt")),
-            identity: cert_and_key_paths("apiserver-etcd-client"),
+            cert_and_key_files: cert_and_key_paths("apiserver-etcd-client"),
             ..ClientOptions::default()
         });
 

@@ -29,7 +29,7 @@ pub use file_stamp::{FileReloader, FileStamp};
 pub use memory::memory_limit;
 pub use owner::{create_private_directory, create_private_file, inherit_owner};
 pub use panics::{
-    ContainedPanic, contain_panic, contain_panics_on_thread, contained_panics, exit_on_panic,
+    ContainedPanic, contain_panic, contain_panics_on_thread, contained_panic_count, exit_on_panic,
 };
 pub use process_times::{ProcessTimes, RunQueueWaits};
 pub use read_file::read_file;

@@ -68,8 +68,7 @@ pub fn contain_panics_on_thread() {
 }
 
 /// Returns the number of panics that were contained instead of exiting the process.
-// RENAME contained_panics=contained_panic_count
-pub fn contained_panics() -> u64 {
+pub fn contained_panic_count() -> u64 {
     CONTAINED_PANIC_COUNT.load(Ordering::Relaxed)
 }
 

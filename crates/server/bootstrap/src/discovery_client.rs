@@ -215,7 +215,7 @@ fn client_options(config: &DiscoveryConfig) -> ClientOptions {
         keepalive_timeout: config.keepalive_timeout,
         wants_tls: !config.insecure_transport,
         ca_file: config.ca.clone(),
-        identity: config.cert.clone().zip(config.key.clone()),
+        cert_and_key_files: config.cert.clone().zip(config.key.clone()),
         skip_verify: config.insecure_skip_verify,
         receive_bytes_max: BOOTSTRAP_RESPONSE_BYTES_MAX,
         uses_proxy_variables: true,

@@ -10,5 +10,5 @@ pub(crate) use call::Protocol;
 pub use call::{ClientConn, RpcCall};
 pub(crate) use chunks::{BuildPermits, ChunkSender, ResponseChunks};
 pub(crate) use into_status::IntoStatus;
-pub(crate) use mainstay_limits::memory::bytes_with_source;
+pub(crate) use mainstay_limits::memory::bytes_with_owner;
 pub use stream::{RequestMessages, ResponseSink};

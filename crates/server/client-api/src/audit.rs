@@ -25,11 +25,10 @@ use crate::authz::caller::Caller;
 use request_summary::summarize;
 
 pub use handshake_refusals::HANDSHAKE_CALL_NAMES;
-pub(crate) use handshake_refusals::HandshakeRefusals;
+pub(crate) use handshake_refusals::HandshakeRefusalRecorder;
 
 /// The audit record of a call in progress, which is written when the call finishes.
-// RENAME PendingRecord=PendingAuditRecord
-pub(crate) struct PendingRecord {
+pub(crate) struct PendingAuditRecord {
     audit_log: AuditLog,
     rpc: Rpc,
     /// The encoded request. For a streaming call, [`FirstMessageRecorder`] fills it in.
@@ -39,20 +38,20 @@ pub(crate) struct PendingRecord {
     start_time: Instant,
 }
 
-impl PendingRecord {
+impl PendingAuditRecord {
     /// Starts recording a call. Returns `None` if auditing is off or the policy excludes the call.
     pub(crate) fn new(
         audit_log: Option<&AuditLog>,
         call: &RpcCall,
         request: Option<&Bytes>,
-    ) -> Option<PendingRecord> {
+    ) -> Option<PendingAuditRecord> {
         let audit_log = audit_log?;
         let record = new_record(call);
         if !audit_log.may_record(record.call) {
             return None;
         }
 
-        Some(PendingRecord {
+        Some(PendingAuditRecord {
             start_time: Instant::now(),
             request: Rc::new(RefCell::new(request.cloned())),
             audit_log: audit_log.clone(),
@@ -109,7 +108,7 @@ impl PendingRecord {
     }
 }
 
-impl Drop for PendingRecord {
+impl Drop for PendingAuditRecord {
     fn drop(&mut self) {
         if self.record.is_some() {
             let status = Status::new(Code::Canceled, "the caller went away");
@@ -182,23 +181,25 @@ fn parse_header_revision(response: &[u8]) -> Option<i64> {
 }
 
 /// A request stream that keeps a copy of its first message for the audit log.
-// RENAME FirstMessageTap=FirstMessageRecorder
-pub(crate) struct FirstMessageTap<R> {
+pub(crate) struct FirstMessageRecorder<R> {
     requests: R,
     first_message: Option<Rc<RefCell<Option<Bytes>>>>,
 }
 
-impl<R> FirstMessageTap<R> {
+impl<R> FirstMessageRecorder<R> {
     /// Wraps `requests`, storing the first message in `pending_record` if the call is audited.
-    pub(crate) fn new(requests: R, pending_record: Option<&PendingRecord>) -> FirstMessageTap<R> {
-        FirstMessageTap {
+    pub(crate) fn new(
+        requests: R,
+        pending_record: Option<&PendingAuditRecord>,
+    ) -> FirstMessageRecorder<R> {
+        FirstMessageRecorder {
             requests,
             first_message: pending_record.map(|pending_record| Rc::clone(&pending_record.request)),
         }
     }
 }
 
-impl<R: RequestMessages> RequestMessages for FirstMessageTap<R> {
+impl<R: RequestMessages> RequestMessages for FirstMessageRecorder<R> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let poll_result = self.requests.poll_next(cx);
         if let Poll::Ready(Some(Ok(request))) = &poll_result

@@ -407,7 +407,7 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     // A permitted renewal must not wait for the applier, because the lease could expire meanwhile.
     let is_renewal = access == LeaseAccess::Renew;
     let is_allowed = auth.check_admin(caller.identity()).is_ok()
-        || (is_renewal && member.may_renew(caller.identity(), lease) == Some(true));
+        || (is_renewal && member.may_renew_lease(caller.identity(), lease) == Some(true));
     if is_allowed && is_renewal && caller.identity().revision > auth.revision() {
         // Skip `recheck`, which would reject a token that is newer than this member's auth
         // revision.
@@ -464,8 +464,7 @@ pub(crate) async fn authorize_lease_renewal<M: MemberApi>(
 ///
 /// # Errors
 /// Fails if the caller lacks permission, or if `keys_from_leader` fails.
-// RENAME authorize_renewal=authorize_renewal_with_leader_fallback
-pub(crate) async fn authorize_renewal<M: MemberApi>(
+pub(crate) async fn authorize_renewal_with_leader_fallback<M: MemberApi>(
     member: &M,
     caller: &Caller,
     request: pb::LeaseKeepAliveRequest,
@@ -476,7 +475,7 @@ pub(crate) async fn authorize_renewal<M: MemberApi>(
     if member.auth_enabled()
         && require_user(user).is_ok()
         && member.auth().check_admin(user).is_err()
-        && member.may_renew(user, lease).is_none()
+        && member.may_renew_lease(user, lease).is_none()
         && let Ok(keys) = authorize_now(member, caller, LeaseKeys(keys_from_leader.await?))
     {
         let (_, auth_info) = keys.into_parts();
@@ -508,7 +507,7 @@ async fn check_lease_keys<M: MemberApi>(
 ) -> Result<(), Status> {
     let auth = Arc::clone(auth);
     let auth_info = auth_info.clone();
-    let pending_check = member.check_leases(leases, move |next_key| match access {
+    let pending_check = member.check_lease_key_access(leases, move |next_key| match access {
         LeaseAccess::Renew => auth.check_write_all(&auth_info, next_key),
         LeaseAccess::ListKeys => auth.check_read_all(&auth_info, next_key),
     });

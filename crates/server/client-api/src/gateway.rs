@@ -177,7 +177,8 @@ impl<S: Service> Gateway<S> {
         json::proto_to_json(&descriptor.output(), &encoded_response, &mut json_body)
             .map_err(json_stream::encoding_error_status)?;
         json_body.shrink_to_fit();
-        let json_body = call.client.charge_response(json_body.into(), call.reservation.take());
+        let json_body =
+            call.client.charge_response(json_body.into(), call.response_reservation.take());
         let remaining_chunks =
             call.response_chunks.take().map(|chunks| (chunks, descriptor.output()));
         Ok(StartedCall::Unary(json_body, remaining_chunks))

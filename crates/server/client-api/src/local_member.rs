@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore, classify};
-use mainstay_backend::bolt::{self, FileImage};
+use mainstay_backend::bolt::{self, ExportedDbFile};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
@@ -169,7 +169,7 @@ impl MemberApi for LocalMember {
     }
 
     fn estimate_range<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> RangeEstimate {
-        self.handle.view().estimate(range)
+        self.handle.view().estimate_range_memory(range)
     }
 
     fn key_index<T>(&self, _: &Authorized<T>) -> KeyIndex {
@@ -211,7 +211,7 @@ impl MemberApi for LocalMember {
             key_count: view.len() as u64,
             revision: view.revision(),
             compact_revision: view.compact_revision(),
-            open_readers: backend.open_readers() as u64,
+            open_readers: backend.open_reader_count() as u64,
             proposals_pending: self.handle.proposals_pending() as u64,
             proposals_failed: self.handle.proposals_failed(),
             leader_changes: self.handle.leader_changes(),
@@ -262,7 +262,7 @@ impl MemberApi for LocalMember {
         self.propose_auth(&auth_info, request).await
     }
 
-    async fn check_leases(
+    async fn check_lease_key_access(
         &self,
         leases: Vec<i64>,
         check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
@@ -283,7 +283,7 @@ impl MemberApi for LocalMember {
         result.map_err(IntoStatus::into_status)
     }
 
-    fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
+    fn may_renew_lease(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
         self.handle.may_renew(user, LeaseId(lease))
     }
 
@@ -517,7 +517,7 @@ impl MemberApi for LocalMember {
         _: &Authorized<pb::SnapshotRequest>,
     ) -> Result<Arc<dyn DbCopy>, Status> {
         self.commit_applied_entries().await?;
-        Ok(Arc::new(DatabaseSnapshot(self.handle.backend().snapshot().reader().file_image())))
+        Ok(Arc::new(DatabaseSnapshot(self.handle.backend().snapshot().reader().export_db())))
     }
 
     fn watch(
@@ -546,7 +546,7 @@ impl MemberApi for LocalMember {
 }
 
 /// The database file's contents at one point in time, which the Snapshot RPC streams to the client.
-struct DatabaseSnapshot(FileImage);
+struct DatabaseSnapshot(ExportedDbFile);
 
 impl DbCopy for DatabaseSnapshot {
     fn len(&self) -> u64 {

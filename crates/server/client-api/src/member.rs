@@ -264,8 +264,7 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
     /// Checks access to all keys that are attached to these leases on this member. `check` is
     /// called for each lease, with a function that finds the lease's first key at or after a given
     /// key.
-    // RENAME check_leases=check_lease_key_access
-    fn check_leases(
+    fn check_lease_key_access(
         &self,
         leases: Vec<i64>,
         check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
@@ -273,8 +272,7 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
 
     /// Returns whether a user may write all keys that this member knows to be attached to a lease,
     /// or `None` if it does not know the lease.
-    // RENAME may_renew=may_renew_lease
-    fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool>;
+    fn may_renew_lease(&self, user: &AuthInfo, lease: i64) -> Option<bool>;
 
     /// Returns the storage version. Databases in the etcd 3.5 format have none.
     fn storage_version(&self) -> Option<Version>;

@@ -18,7 +18,7 @@ use mainstay_tls::TlsExpiryTracker;
 use crate::member::MemberApi;
 use health::{HealthCounters, ServingState};
 
-pub(crate) use client_versions::{ClientVersions, VersionCalls};
+pub(crate) use client_versions::{ApiVersionCallCounters, ClientVersions};
 pub(crate) use requests::{RequestDurations, RequestKind};
 
 /// Feature gate that makes the health service report `NOT_SERVING` during a defragmentation.
@@ -61,8 +61,7 @@ pub(crate) struct MetricsRegistry {
     insight: Arc<InsightCollector>,
     pub(crate) budget: Arc<mainstay_limits::memory::MemoryBudget>,
     /// Writes rejected by a prefix quota, exported as `mainstay_prefix_quota_refusals_total`.
-    // RENAME prefix_refusals=prefix_quota_refusals
-    pub(crate) prefix_refusals: Counter,
+    pub(crate) prefix_quota_refusals: Counter,
 }
 
 impl MetricsRegistry {
@@ -94,7 +93,7 @@ impl MetricsRegistry {
             scrapes: Counter::default(),
             insight: Arc::clone(&config.insight),
             budget: Arc::clone(&config.budget),
-            prefix_refusals: Counter::default(),
+            prefix_quota_refusals: Counter::default(),
         }
     }
 

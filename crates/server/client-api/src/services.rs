@@ -45,11 +45,11 @@ use mainstay_types::MemberId;
 use mainstay_types::limits::SMALL_RESERVATION_BYTES_MAX;
 
 use crate::api::{BuildPermits, RequestMessages, ResponseSink, RpcCall};
-use crate::audit::{FirstMessageTap, PendingRecord};
+use crate::audit::{FirstMessageRecorder, PendingAuditRecord};
 use crate::authz::{self, Authorized, Caller, StreamAuth};
 use crate::grpc::Service;
 use crate::member::MemberApi;
-use crate::metrics::{MetricsRegistry, VersionCalls};
+use crate::metrics::{ApiVersionCallCounters, MetricsRegistry};
 use observation::CallObservation;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
@@ -73,7 +73,7 @@ struct ServicesInner<M> {
 /// The `client-api-version` header of the most recent call, and the counters for that version.
 struct CachedApiVersion {
     header: Option<HeaderValue>,
-    counters: Arc<VersionCalls>,
+    counters: Arc<ApiVersionCallCounters>,
 }
 
 impl<M> Clone for Services<M> {
@@ -123,7 +123,7 @@ impl<M: MemberApi> Services<M> {
         &self,
         call: &RpcCall,
         is_unary: bool,
-        pending_record: &mut Option<PendingRecord>,
+        pending_record: &mut Option<PendingAuditRecord>,
     ) -> Result<Caller, Status> {
         let raft_status = self.member().raft_status();
         if raft_status.is_learner {
@@ -181,7 +181,7 @@ impl<M: MemberApi> Services<M> {
 
     /// Returns the counters for the caller's API version. Caches the last one, because most callers
     /// of a shard use the same version.
-    fn api_version_counters(&self, call: &RpcCall) -> Result<Arc<VersionCalls>, Status> {
+    fn api_version_counters(&self, call: &RpcCall) -> Result<Arc<ApiVersionCallCounters>, Status> {
         let version = call.metadata.get("client-api-version");
         if let Some(cache) = &*self.0.last_api_version.borrow()
             && cache.header.as_ref() == version
@@ -426,7 +426,7 @@ impl<M: MemberApi> Service for Services<M> {
         };
 
         if let Err(status) = &result
-            && let Some(record) = PendingRecord::new(self.0.audit_log.as_ref(), call, None)
+            && let Some(record) = PendingAuditRecord::new(self.0.audit_log.as_ref(), call, None)
         {
             record.finish(Err(status), &[]).await;
         }
@@ -440,9 +440,9 @@ impl<M: MemberApi> Service for Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let mut pending_record =
-            PendingRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
+            PendingAuditRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
         if let Some(pending_record) = &pending_record
-            && !call.is_urgent
+            && !call.skips_audit_wait
         {
             pending_record.wait_for_capacity().await;
         }
@@ -466,7 +466,7 @@ impl<M: MemberApi> Service for Services<M> {
         R: RequestMessages,
         W: ResponseSink,
     {
-        let mut pending_record = PendingRecord::new(self.0.audit_log.as_ref(), &call, None);
+        let mut pending_record = PendingAuditRecord::new(self.0.audit_log.as_ref(), &call, None);
         // Keep-alives do not wait for the audit log, because a lease could expire meanwhile.
         if let Some(pending_record) = &pending_record
             && call.method.rpc != Rpc::LeaseKeepAlive
@@ -483,7 +483,7 @@ impl<M: MemberApi> Service for Services<M> {
                 {
                     record.discard();
                 }
-                let requests = FirstMessageTap::new(requests, pending_record.as_ref());
+                let requests = FirstMessageRecorder::new(requests, pending_record.as_ref());
                 self.serve_stream(caller, call, requests, responses).await
             }
             Err(status) => Err(status),

@@ -28,7 +28,7 @@ use mainstay_limits::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use pb::response_op::Response as OpResponse;
 
-use crate::api::bytes_with_source;
+use crate::api::bytes_with_owner;
 use crate::gateway::estimate_reservation_bytes;
 use crate::gateway::gateway_metadata;
 use crate::grpc::{ResponseBody, ResponseFrame, Service};
@@ -228,7 +228,7 @@ impl<S: Service> V2Api<S> {
             if buffer.len() + chunk.len() > self.max_body_bytes {
                 return Err(BodyError::TooLarge);
             }
-            reservation.count_received(chunk.len());
+            reservation.record_received_bytes(chunk.len());
             buffer.extend_from_slice(&chunk);
         }
     }
@@ -401,7 +401,7 @@ fn wait_for_event<M: MemberApi, S: Service>(
         while let Ok(response) = watch_stream.next().await.map(Arc::new) {
             for event in filter.matching_events(&response.events) {
                 let line =
-                    bytes_with_source(event.to_json_line(unix_time_now()), Arc::clone(&response));
+                    bytes_with_owner(event.to_json_line(unix_time_now()), Arc::clone(&response));
                 sink.send(ResponseFrame::plain(line)).await;
                 if !is_stream {
                     return;

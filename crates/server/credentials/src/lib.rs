@@ -28,7 +28,7 @@ pub use options::{JwtOptions, TokenKind, TokenOptionError};
 pub use origin::ClientOrigin;
 pub use passwords::{LoginAttempt, PasswordError, PasswordHasher, parse_bcrypt_cost};
 pub use random::generate_simple_token_prefix;
-pub use simple::{SimpleTokens, token_index};
+pub use simple::{SimpleTokens, parse_token_log_index};
 
 /// Returns a short hash that identifies a token in the log without revealing it. As in etcd, this
 /// is a prefix of the token's SHA-256 digest.

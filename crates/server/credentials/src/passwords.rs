@@ -39,8 +39,7 @@ pub struct LoginAttempt<'a> {
     pub stored_hash: Option<&'a [u8]>,
     /// Highest bcrypt cost among all users' passwords. Every failed login takes as long as a bcrypt
     /// run at this cost, so that its timing does not reveal whether the user exists.
-    // RENAME highest_cost=max_bcrypt_cost
-    pub highest_cost: u32,
+    pub max_bcrypt_cost: u32,
     /// Network address of the client.
     pub origin: ClientOrigin,
     /// Current time of a monotonic clock.
@@ -103,7 +102,14 @@ impl PasswordHasher {
     /// Returns `TooManyRequests` if the queue is full, and `Unavailable` if the operating system
     /// cannot provide a thread or random bytes.
     pub async fn check(&self, attempt: LoginAttempt<'_>) -> Result<bool, PasswordError> {
-        let LoginAttempt { user, password, stored_hash, highest_cost, origin, now } = attempt;
+        let LoginAttempt {
+            user,
+            password,
+            stored_hash,
+            max_bcrypt_cost: highest_cost,
+            origin,
+            now,
+        } = attempt;
         self.ensure_workers_started()?;
         let login_hash = self.login_hasher()?.hash(user, stored_hash.unwrap_or_default(), password);
 

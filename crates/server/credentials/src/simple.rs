@@ -183,8 +183,7 @@ impl TokenTable {
 
 /// Returns the log index that a member must have applied to recognize `token`, or `None` if it is
 /// not a simple token.
-// RENAME token_index=parse_token_log_index
-pub fn token_index(token: &str) -> Option<u64> {
+pub fn parse_token_log_index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     // Go's parser accepts only digits, without a sign.
     let is_numeric = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
@@ -290,7 +289,7 @@ mod tests {
             ("eyJ.eyJ.sig", None),
             ("", None),
         ] {
-            assert_eq!(token_index(token), index, "{token:?}");
+            assert_eq!(parse_token_log_index(token), index, "{token:?}");
         }
     }
 }

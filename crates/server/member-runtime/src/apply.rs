@@ -142,7 +142,8 @@ pub(crate) fn must_wait_for_committer(shared: &Shared) -> bool {
     let pending_bytes = shared.backend.pending_bytes();
     let limits = shared.options.limits;
     pending_bytes >= limits.overlay
-        && (pending_bytes >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
+        && (pending_bytes >= limits.buffered_rows_limit_on_full_disk()
+            || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
         && !shared.hooks.has_planted_bug(SafetyStep::WaitForDb)
 }

@@ -148,8 +148,7 @@ impl ArchiveLink {
     }
 
     /// Updates the metrics from the most recent listing of the archive store.
-    // RENAME update_bases=update_base_snapshot_metrics
-    pub fn update_bases(&self, keeper: &ArchiveKeeper) {
+    pub fn update_base_snapshot_metrics(&self, keeper: &ArchiveKeeper) {
         let timeline_id = keeper.timeline_id();
         let unix_ms = keeper.restorable_time_limit();
         *self.restorable_max.lock() = TimelinePoint { timeline_id, unix_ms };

@@ -120,7 +120,7 @@ impl AssembledMember {
             identity,
             wal,
             backend,
-            machine: state_machine,
+            state_machine,
             raft_node,
             applied_index,
             is_new,

@@ -297,14 +297,7 @@ impl Consensus {
 
     fn execute_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Persist {
-                snapshot,
-                hard_state,
-                entries,
-                must_sync,
-                mark: write_id,
-                then_send,
-            } => {
+            Effect::Persist { snapshot, hard_state, entries, must_sync, write_id, then_send } => {
                 if let Some(snapshot) = &snapshot {
                     self.pending_install = Some((write_id, snapshot.clone()));
                 }
@@ -342,7 +335,7 @@ impl Consensus {
             Effect::ReadLog(read) => {
                 self.shared.log_reads.send_replacing(read, |queued_read| queued_read.to == read.to);
             }
-            Effect::HandingOver { to } => self.log_leadership_transfer(to),
+            Effect::TransferringLeadership { to } => self.log_leadership_transfer(to),
             Effect::LeaderChanged { role, leader, term } => {
                 self.on_leader_changed(role, leader.unwrap_or(MemberId::NONE), term);
             }
@@ -421,7 +414,7 @@ impl Consensus {
         self.drop_abandoned_proposals();
         self.sync_commit_index_when_idle(now);
         self.warn_about_slow_reads(now);
-        self.shared.stats.unapplied_bytes.set(self.raft_node.memory().unapplied as i64);
+        self.shared.stats.unapplied_bytes.set(self.raft_node.memory_usage().unapplied as i64);
 
         // Ticks missed during a pause (SIGSTOP, a stalled machine) are skipped, because replaying
         // them would only trigger elections.

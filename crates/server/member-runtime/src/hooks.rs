@@ -9,7 +9,7 @@
 use mainstay_apply::{AppliedEntry, StateMachine};
 use mainstay_raft::Entry;
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
-use mainstay_watch::{HistoryError, HistorySlice};
+use mainstay_watch::{HistoryChunk, HistoryError};
 
 /// Callbacks through which the simulator observes and alters a running member.
 pub trait RuntimeHooks: Send + Sync {
@@ -34,7 +34,7 @@ pub trait RuntimeHooks: Send + Sync {
     fn after_append_rows(&self, _state_machine: &StateMachine) {}
 
     /// Inspects or modifies the result of a history read before the watch hub receives it.
-    fn intercept_history(&self, _result: &mut Result<HistorySlice, HistoryError>) {}
+    fn intercept_history(&self, _result: &mut Result<HistoryChunk, HistoryError>) {}
 
     /// Returns the value to use instead of `default`. Simulated members have little data and few
     /// clients, so they would never reach the default limits.

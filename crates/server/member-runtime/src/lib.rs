@@ -116,7 +116,7 @@ impl MemberRuntime {
         rng: &mut dyn Rng,
         transport: Arc<dyn Transport>,
     ) -> Result<MemberRuntime, BootError> {
-        divergence_marker::check(&*disk, &options)?;
+        divergence_marker::ensure_not_diverged(&*disk, &options)?;
         let seed = rng.next_u64();
         let (booted, repairs) = boot_with_repair(&disk, &options, &*transport, seed, &mut ())?;
 
@@ -157,7 +157,7 @@ impl MemberRuntime {
     pub fn stop(mut self) {
         let shared = Arc::clone(&self.handle.shared);
         if matches!(shared.stop.reason(), Some(StopReason::Diverged { .. }))
-            && let Err(error) = divergence_marker::write(&*shared.disk, &shared.options)
+            && let Err(error) = divergence_marker::write_marker(&*shared.disk, &shared.options)
         {
             tracing::error!(%error, "copy the data directory before this member starts again");
         }

@@ -169,8 +169,7 @@ impl ByteLimits {
 
     /// Returns the limit on buffered rows while the database cannot grow. The buffer must hold
     /// every write that precedes the NOSPACE alarm, or no deletion could ever be applied.
-    // RENAME overlay_on_full_disk=buffered_rows_limit_on_full_disk
-    pub fn overlay_on_full_disk(&self) -> u64 {
+    pub fn buffered_rows_limit_on_full_disk(&self) -> u64 {
         // Up to eight times the proposal limit may be in flight: two in the command queue, two in
         // the Raft node, and four from followers.
         2 * self.overlay + self.backlog + 8 * self.proposals
@@ -274,7 +273,7 @@ impl RuntimeOptions {
 
     /// Returns the path of the page checksum file.
     pub fn checksums_path(&self) -> PathBuf {
-        self.layout().checksums()
+        self.layout().page_checksums_file()
     }
 
     /// Returns the path of the index checkpoint.

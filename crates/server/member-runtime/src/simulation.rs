@@ -74,8 +74,7 @@ impl SimulatedMember {
     }
 
     /// Processes queued requests, as a client-serving thread does after its tasks have run.
-    // RENAME run_on_shard=process_queued_requests
-    pub fn run_on_shard(&self) {
+    pub fn process_queued_requests(&self) {
         self.handle.shared.consensus.process_pending_work();
     }
 
@@ -91,8 +90,7 @@ impl SimulatedMember {
     }
 
     /// Locks the state machine for inspection.
-    // RENAME machine=state_machine
-    pub fn machine(&self) -> impl Deref<Target = StateMachine> {
+    pub fn state_machine(&self) -> impl Deref<Target = StateMachine> {
         MutexGuard::map(self.applier.lock(), |applier| &mut applier.state_machine)
     }
 
@@ -107,8 +105,7 @@ impl SimulatedMember {
     }
 
     /// Returns the current sizes of the queues outside Raft.
-    // RENAME queues=queue_sizes
-    pub fn queues(&self) -> QueueSizes {
+    pub fn queue_sizes(&self) -> QueueSizes {
         let shared = &self.handle.shared;
         QueueSizes {
             proposal_bytes: shared.consensus.proposal_bytes(),
@@ -119,8 +116,7 @@ impl SimulatedMember {
     }
 
     /// Returns the revision that the watch hub has reached, if no watcher lags behind it.
-    // RENAME watched_revision=synced_watch_revision
-    pub fn watched_revision(&self) -> Option<i64> {
+    pub fn synced_watch_revision(&self) -> Option<i64> {
         self.handle.shared.watch.synced_revision()
     }
 
@@ -135,8 +131,7 @@ impl SimulatedMember {
     }
 
     /// Returns how the member is currently affected by a full disk.
-    // RENAME space=disk_space_status
-    pub fn space(&self) -> DiskSpaceStatus {
+    pub fn disk_space_status(&self) -> DiskSpaceStatus {
         let space_monitor = &self.handle.shared.space;
         DiskSpaceStatus {
             is_log_waiting: space_monitor.is_log_waiting(),

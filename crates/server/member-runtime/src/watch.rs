@@ -23,10 +23,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_env::Clock;
-use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation};
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCHER_BYTES};
 use mainstay_watch::{
-    CreateWatcher, EventBatch, HistoryError, HistoryRead, HistoryReadId, HistorySlice, PrevKvError,
+    CreateWatcher, EventBatch, HistoryChunk, HistoryError, HistoryRead, HistoryReadId, PrevKvError,
     WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody, WatchStreamId,
     WatcherState,
 };
@@ -92,15 +92,15 @@ enum WatchInput {
     Batch(Arc<EventBatch>),
     /// Check for a compaction, and for revisions that were not queued. Queued at most once.
     Check,
-    Open(WatchStreamId, OutboxSender, Reservation),
-    Command(WatchStreamId, WatchCommand, Reservation),
+    Open(WatchStreamId, OutboxSender, MemoryReservation),
+    Command(WatchStreamId, WatchCommand, MemoryReservation),
     /// A full outbox has free space again. Queued at most once per open stream.
     Drained(WatchStreamId),
     /// Queued once for each `Open`.
     Close(WatchStreamId),
-    History(HistoryReadId, Result<HistorySlice, HistoryError>),
+    History(HistoryReadId, Result<HistoryChunk, HistoryError>),
     /// List the watchers in [`WATCHERS_PER_PAGE`] slots of the hub, starting at the given slot.
-    ListWatchers(usize, oneshot::Sender<Option<WatcherPage>>, Reservation),
+    ListWatchers(usize, oneshot::Sender<Option<WatcherPage>>, MemoryReservation),
     Stop,
 }
 
@@ -585,14 +585,16 @@ impl HubWorker {
     fn handle_command(&mut self, stream: WatchStreamId, command: WatchCommand) {
         // Clients may already have read revisions whose batches are still queued, so the hub must
         // treat those revisions as past.
-        self.hub.observe_store(self.host.history.revision());
+        self.hub.observe_store_revision(self.host.history.revision());
 
         match command {
             WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.host),
-            WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.host),
+            WatchCommand::Refuse(reason) => {
+                self.hub.reject_create_request(stream, reason, &mut self.host)
+            }
             WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.host),
             WatchCommand::Revoke { watch_id, ordinal } => {
-                self.hub.revoke(stream, watch_id, ordinal, &mut self.host);
+                self.hub.revoke_watcher(stream, watch_id, ordinal, &mut self.host);
             }
             WatchCommand::Progress => {
                 if self.host.hooks.has_planted_bug(SafetyStep::KeepOldestProgressRequest) {

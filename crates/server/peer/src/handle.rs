@@ -13,11 +13,11 @@ use crate::local_raft::{
 };
 
 impl LocalRaft for MemberHandle {
-    fn member(&self) -> MemberId {
+    fn member_id(&self) -> MemberId {
         self.identity().member
     }
 
-    fn cluster(&self) -> ClusterId {
+    fn cluster_id(&self) -> ClusterId {
         self.identity().cluster
     }
 
@@ -25,7 +25,7 @@ impl LocalRaft for MemberHandle {
         MemberHandle::features(self)
     }
 
-    fn leader_and_applied(&self) -> (MemberId, Index) {
+    fn leader_and_applied_index(&self) -> (MemberId, Index) {
         let status = MemberHandle::raft_status(self);
         (status.leader, status.applied)
     }
@@ -44,8 +44,8 @@ impl LocalRaft for MemberHandle {
         })
     }
 
-    fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
-        MemberHandle::version_refusal(self, member, version)
+    fn version_refusal_reason(&self, member: MemberId, version: ServerVersion) -> Option<String> {
+        MemberHandle::peer_rejection_reason(self, member, version)
     }
 
     fn receive(&self, message: Message) -> Result<(), PeerReceiveError> {
@@ -63,20 +63,20 @@ impl LocalRaft for MemberHandle {
         MemberHandle::is_removed(self, member)
     }
 
-    fn return_unsent(&self, message: Message) {
+    fn return_unsent_proposal(&self, message: Message) {
         MemberHandle::return_unsent(self, message);
     }
 
     fn report_unreachable(&self, member: MemberId) {
-        MemberHandle::unreachable(self, member);
+        MemberHandle::report_unreachable(self, member);
     }
 
     fn report_peer_exited(&self, member: MemberId) {
-        MemberHandle::peer_exited(self, member);
+        MemberHandle::report_peer_exited(self, member);
     }
 
     fn report_snapshot_sent(&self, member: MemberId, is_success: bool) {
-        MemberHandle::snapshot_sent(self, member, is_success);
+        MemberHandle::report_snapshot_sent(self, member, is_success);
     }
 
     fn create_snapshot_file(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
@@ -84,7 +84,7 @@ impl LocalRaft for MemberHandle {
     }
 
     fn report_removed(&self) {
-        self.stop_removed();
+        self.stop_after_removal();
     }
 }
 

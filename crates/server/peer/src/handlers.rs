@@ -67,7 +67,7 @@ fn features_response<B>(shared: &TransportState, request: &Request<B>) -> Respon
         return rejection;
     }
 
-    let mut response = ok_response(queries::features_json(shared.local().features()));
+    let mut response = ok_response(queries::features_json(shared.local_member().features()));
     let content_type = HeaderValue::from_static("application/json");
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     with_cluster_id(shared, response)

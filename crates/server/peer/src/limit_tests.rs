@@ -39,11 +39,11 @@ const CLUSTER: ClusterId = ClusterId(0xc1);
 struct IdleMember;
 
 impl LocalRaft for IdleMember {
-    fn member(&self) -> MemberId {
+    fn member_id(&self) -> MemberId {
         MemberId(1)
     }
 
-    fn cluster(&self) -> ClusterId {
+    fn cluster_id(&self) -> ClusterId {
         CLUSTER
     }
 

@@ -31,12 +31,10 @@ pub type TermReportFuture = std::pin::Pin<Box<dyn Future<Output = Result<TermRep
 /// Only [`LocalRaft::create_snapshot_file`] and the methods of [`IncomingSnapshot`] may block.
 pub trait LocalRaft: Send + Sync + 'static {
     /// Returns the member's ID.
-    // RENAME member=member_id
-    fn member(&self) -> MemberId;
+    fn member_id(&self) -> MemberId;
 
     /// Returns the cluster's ID.
-    // RENAME cluster=cluster_id
-    fn cluster(&self) -> ClusterId;
+    fn cluster_id(&self) -> ClusterId;
 
     /// Returns the features that this member reports to other Mainstay members.
     fn features(&self) -> PeerFeatures {
@@ -44,8 +42,7 @@ pub trait LocalRaft: Send + Sync + 'static {
     }
 
     /// Returns the last known leader and the applied index.
-    // RENAME leader_and_applied=leader_and_applied_index
-    fn leader_and_applied(&self) -> (MemberId, Index) {
+    fn leader_and_applied_index(&self) -> (MemberId, Index) {
         (MemberId::NONE, Index(0))
     }
 
@@ -60,8 +57,7 @@ pub trait LocalRaft: Send + Sync + 'static {
     }
 
     /// Returns the reason for refusing a peer that runs `version`, or `None` if it is accepted.
-    // RENAME version_refusal=version_refusal_reason
-    fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
+    fn version_refusal_reason(&self, member: MemberId, version: ServerVersion) -> Option<String> {
         let _ = member;
         let _ = version;
         None
@@ -82,8 +78,7 @@ pub trait LocalRaft: Send + Sync + 'static {
 
     /// Hands back a proposal that could not be forwarded. No part of it was sent, so the member can
     /// safely propose it again.
-    // RENAME return_unsent=return_unsent_proposal
-    fn return_unsent(&self, message: Message) {
+    fn return_unsent_proposal(&self, message: Message) {
         let _ = message;
     }
 

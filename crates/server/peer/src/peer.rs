@@ -123,7 +123,7 @@ impl Peer {
         // Holding the lock prevents another thread from overwriting this result with a stale one.
         let mut recorded_version = self.version.lock();
         *recorded_version = Some(version);
-        let refusal_reason = shared.local().version_refusal(self.id, version);
+        let refusal_reason = shared.local_member().version_refusal_reason(self.id, version);
         let was_refused = self.is_refused.swap(refusal_reason.is_some(), Ordering::AcqRel);
         drop(recorded_version);
 

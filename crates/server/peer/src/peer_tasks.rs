@@ -75,7 +75,7 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
 /// Adds a sender that is not known as a member, so that replies can reach it by POST.
 pub(crate) fn add_unknown_sender(shared: &Arc<TransportState>, member: MemberId, urls: &[String]) {
     let is_known = shared.table.load().find(member).is_some();
-    if is_known || member == shared.member_id() || shared.local().is_removed(member) {
+    if is_known || member == shared.member_id() || shared.local_member().is_removed(member) {
         return;
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_member_runtime::MemberIdentity;
 use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_raft::{Message, MessageKind};
@@ -55,22 +55,21 @@ pub(crate) struct TransportState {
 
 impl TransportState {
     /// Returns an empty memory reservation for one connection's partially received message.
-    pub(crate) fn new_memory_reservation(&self) -> Reservation {
+    pub(crate) fn new_memory_reservation(&self) -> MemoryReservation {
         self.memory.force_reserve(MemoryAccount::Replication, 0)
     }
 
     /// Returns the local member. Peer tasks and handlers only run once it has been attached.
-    // RENAME local=local_member
-    pub(crate) fn local(&self) -> &Arc<dyn LocalRaft> {
+    pub(crate) fn local_member(&self) -> &Arc<dyn LocalRaft> {
         self.local.get().expect("the member has been attached")
     }
 
     pub(crate) fn member_id(&self) -> MemberId {
-        self.local().member()
+        self.local_member().member_id()
     }
 
     pub(crate) fn cluster_id(&self) -> ClusterId {
-        self.local().cluster()
+        self.local_member().cluster_id()
     }
 
     pub(crate) fn identity(&self) -> MemberIdentity {
@@ -95,25 +94,24 @@ impl TransportState {
     }
 
     /// Returns unsent proposals to the member. Other unsent messages are dropped.
-    // RENAME return_unsent=return_unsent_proposals
-    pub(crate) fn return_unsent(&self, messages: impl IntoIterator<Item = Message>) {
+    pub(crate) fn return_unsent_proposals(&self, messages: impl IntoIterator<Item = Message>) {
         let Some(local_member) = self.local.get() else { return };
         let proposals = messages.into_iter().filter(|message| message.kind == MessageKind::Prop);
         for proposal in proposals {
-            local_member.return_unsent(proposal);
+            local_member.return_unsent_proposal(proposal);
         }
     }
 
     /// Validates a message's sender and recipient, then delivers it to the local member.
     pub(crate) fn receive(&self, message: Message) -> Result<(), DeliveryError> {
         self.check_message(&message)?;
-        self.local().receive(message).map_err(DeliveryError::Refused)
+        self.local_member().receive(message).map_err(DeliveryError::Refused)
     }
 
     /// Checks that a message is for this member, and that its sender was not removed.
     pub(crate) fn check_message(&self, message: &Message) -> Result<(), DeliveryError> {
-        let local_member = self.local();
-        let local_id = local_member.member();
+        let local_member = self.local_member();
+        let local_id = local_member.member_id();
         let sender_id = message.from;
         let recipient_id = message.to;
 

@@ -4,7 +4,7 @@ use mainstay_proto::etcdserverpb::AlarmType;
 
 use crate::alarms::Alarms;
 use crate::entry::Request;
-use crate::quota::{lease_cost, put_cost, txn_cost};
+use crate::quota::{lease_cost_bytes, put_cost_bytes, txn_cost_bytes};
 use crate::{ApplyError, EntryFault};
 
 /// A check that can reject a request before it has any effect.
@@ -92,9 +92,9 @@ fn check_nospace_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyEr
 /// Returns the estimated number of bytes that a request adds to the store (semantics 9.2).
 pub(crate) fn request_cost_bytes(request: &Request) -> u64 {
     match request {
-        Request::Put(put) => put_cost(put),
-        Request::Txn(txn) => txn_cost(txn),
-        Request::LeaseGrant(_) => lease_cost(),
+        Request::Put(put) => put_cost_bytes(put),
+        Request::Txn(txn) => txn_cost_bytes(txn),
+        Request::LeaseGrant(_) => lease_cost_bytes(),
         Request::Range(_)
         | Request::DeleteRange(_)
         | Request::Compaction(_)

@@ -142,7 +142,7 @@ impl StateMachine {
         context: &mut EntryContext,
         request: &pb::LeaseCheckpointRequest,
     ) -> ApplyReply {
-        let should_persist = self.options.persist_checkpoints
+        let should_persist = self.options.persist_lease_checkpoints
             || self
                 .membership
                 .version()

@@ -245,7 +245,7 @@ impl StateMachine {
         };
         let header = header.ok_or(reader.damaged_block_error())?;
 
-        let backend = Backend::resume(disk, db_path, backend_options, header.lineage)?
+        let backend = Backend::open_without_scan(disk, db_path, backend_options, header.lineage)?
             .ok_or(IndexCheckpointError::LineageMismatch)?;
         let meta = header.check_matches_database(&backend)?;
         let newer_compact_revision =

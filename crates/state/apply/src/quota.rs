@@ -10,29 +10,26 @@ const KV_OVERHEAD_BYTES: u64 = 256;
 const LEASE_OVERHEAD_BYTES: u64 = 64;
 
 /// Returns the estimated size of a put in bytes.
-// RENAME put_cost=put_cost_bytes
-pub fn put_cost(request: &pb::PutRequest) -> u64 {
+pub fn put_cost_bytes(request: &pb::PutRequest) -> u64 {
     KV_OVERHEAD_BYTES + request.key.len() as u64 + request.value.len() as u64
 }
 
 /// Returns the estimated size in bytes of the larger branch of a transaction. Reads and deletes
 /// need no space.
-// RENAME txn_cost=txn_cost_bytes
-pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
+pub fn txn_cost_bytes(request: &pb::TxnRequest) -> u64 {
     let branch_cost = |ops: &[pb::RequestOp]| ops.iter().map(op_cost_bytes).sum::<u64>();
     branch_cost(&request.success).max(branch_cost(&request.failure))
 }
 
 /// Returns the estimated size of a new lease in bytes.
-// RENAME lease_cost=lease_cost_bytes
-pub fn lease_cost() -> u64 {
+pub fn lease_cost_bytes() -> u64 {
     LEASE_OVERHEAD_BYTES
 }
 
 fn op_cost_bytes(op: &pb::RequestOp) -> u64 {
     match &op.request {
-        Some(TxnOp::RequestPut(request)) => put_cost(request),
-        Some(TxnOp::RequestTxn(request)) => txn_cost(request),
+        Some(TxnOp::RequestPut(request)) => put_cost_bytes(request),
+        Some(TxnOp::RequestTxn(request)) => txn_cost_bytes(request),
         Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => 0,
     }
 }
@@ -88,7 +85,7 @@ mod tests {
             ..Default::default()
         };
 
-        assert_eq!(txn_cost(&txn), 257 + 259);
+        assert_eq!(txn_cost_bytes(&txn), 257 + 259);
     }
 
     #[test]

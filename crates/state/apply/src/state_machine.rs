@@ -7,7 +7,7 @@ use mainstay_auth::{AuthInfo, AuthStore};
 use mainstay_backend::{Backend, Batch, Bucket, meta};
 use mainstay_lease::LeaseTable;
 use mainstay_membership::{Membership, MembershipChange, MembershipChangeError};
-use mainstay_mvcc::{CompactionSlice, FinishedTxn, MvccOpCounts, MvccStore, TxnEvent, View};
+use mainstay_mvcc::{CompactionStep, FinishedTxn, MvccOpCounts, MvccStore, TxnEvent, View};
 use mainstay_raft::{ConfChange, ConfState, Entry};
 use mainstay_types::gojson;
 use mainstay_types::{Index, MemberId, Term, Version};
@@ -39,8 +39,7 @@ pub struct StateMachineOptions {
     pub quota: Quota,
     /// Whether lease checkpoints are persisted below cluster version 3.6 (feature gate
     /// `LeaseCheckpointPersist`).
-    // RENAME persist_checkpoints=persist_lease_checkpoints
-    pub persist_checkpoints: bool,
+    pub persist_lease_checkpoints: bool,
     /// Whether a data directory with authentication enabled may be opened. Only a caller that
     /// authenticates every client may set this option.
     pub allow_auth: bool,
@@ -315,8 +314,7 @@ impl StateMachine {
 
     /// Sets the term of the last applied entry. If the term changes, returns a batch that the
     /// caller must append.
-    // RENAME correct_term=correct_applied_term
-    pub fn correct_term(&mut self, term: Term) -> Option<Batch> {
+    pub fn correct_applied_term(&mut self, term: Term) -> Option<Batch> {
         if self.applied_term == term {
             return None;
         }
@@ -376,10 +374,9 @@ impl StateMachine {
 
     /// Advances the running compaction by up to about `limit` rows, or returns `None` if there is
     /// no compaction. The caller must append the batch immediately.
-    // RENAME compaction_slice=run_compaction_step
-    pub fn compaction_slice(&mut self, limit: usize) -> Option<(Batch, CompactionSlice)> {
+    pub fn run_compaction_step(&mut self, limit: usize) -> Option<(Batch, CompactionStep)> {
         let mut batch = Batch::new(self.last_applied());
-        let step = self.store.run_compaction_slice(limit, &mut batch)?;
+        let step = self.store.run_compaction_step(limit, &mut batch)?;
         Some((batch, step))
     }
 }

@@ -392,7 +392,7 @@ fn open_state_machine() -> StateMachine {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(-1),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     };
 
@@ -413,7 +413,7 @@ fn apply_entry(
     let result = state_machine.apply(&entry, |_| true).unwrap();
     state_machine.backend().append(result.batch.unwrap());
 
-    while let Some((batch, _)) = state_machine.compaction_slice(100) {
+    while let Some((batch, _)) = state_machine.run_compaction_step(100) {
         state_machine.backend().append(batch);
     }
     result.outcome

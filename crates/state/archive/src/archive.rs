@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use mainstay_events::EventSink;
 use mainstay_types::limits::{
-    ARCHIVE_MEMBER_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX, RESTORE_CHUNK_BYTES,
+    ARCHIVE_MEMBER_READ_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX, RESTORE_CHUNK_BYTES,
 };
 use prost::Message as _;
 
 use crate::error::ArchiveError;
-use crate::names::{self, BaseName};
+use crate::names::{self, BaseSnapshotName};
 use crate::object::{FORMAT_VERSION, LogObject};
 use crate::store::{ArchiveCipher, ArchiveStore, ArchiveStoreError, ListedObject};
 
@@ -53,7 +53,7 @@ impl Archive {
     #[must_use]
     pub fn with_request_size_limit(self, request_bytes_max: u64) -> Archive {
         Archive {
-            object_bytes_max: ARCHIVE_MEMBER_BYTES_MAX.saturating_add(request_bytes_max),
+            object_bytes_max: ARCHIVE_MEMBER_READ_BYTES_MAX.saturating_add(request_bytes_max),
             ..self
         }
     }
@@ -104,7 +104,7 @@ impl Archive {
     /// Fails if the base snapshots cannot be listed.
     pub fn has_base(&self, timeline: u32) -> Result<bool, ArchiveError> {
         let objects = self.list(timeline, names::BASE_DIR, "")?;
-        Ok(objects.iter().any(|object| BaseName::parse(&object.name).is_some()))
+        Ok(objects.iter().any(|object| BaseSnapshotName::parse(&object.name).is_some()))
     }
 
     /// Returns whether a timeline has neither log objects nor base snapshots.

@@ -357,8 +357,8 @@ impl Archiver {
             let mut listing = TimelineListing::read_log(&self.archive, *number)?;
             let is_newest = Some(number) == timelines.last();
             let is_superseded = *number != self.last_timeline
-                && Some(listing.last_written()) < newer_timeline_start;
-            newer_timeline_start = newer_timeline_start.max(listing.first_written());
+                && Some(listing.last_written_at()) < newer_timeline_start;
+            newer_timeline_start = newer_timeline_start.max(listing.first_written_at());
 
             match self.try_adopt_timeline(&mut listing) {
                 Ok(HistoryMatch::Same | HistoryMatch::AheadOfWal) => return Ok(()),
@@ -789,7 +789,7 @@ impl Archiver {
             writer: self.writer_id,
             is_stopping: self.is_stopping,
             is_unserved: self.is_unserved,
-            options: self.settings.machine.into(),
+            options: self.settings.state_machine_options.into(),
             start: mark.clone(),
             end: mark,
             bound,

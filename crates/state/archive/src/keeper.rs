@@ -22,7 +22,7 @@ use crate::archiver::TimelinePosition;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
 use crate::listing::{LogReader, TimelineListing};
-use crate::names::{self, BaseName, FailedVerification};
+use crate::names::{self, BaseSnapshotName, FailedVerification};
 use crate::read_back::ReadBackChecker;
 use crate::source::{ArchiveSettings, ArchiveSource, DatabaseImage};
 use crate::store::ListedObject;
@@ -54,7 +54,7 @@ const FREE_BYTES_MIN: u64 = 512 << 20;
 /// A base snapshot that has been written to the staging file and is waiting to be uploaded.
 struct StagedBaseSnapshot {
     timeline_id: u64,
-    base: BaseName,
+    base: BaseSnapshotName,
     /// Monotonic time of the next upload attempt.
     next_attempt_at: Duration,
     /// Delay before retrying if the next attempt fails.
@@ -351,7 +351,7 @@ impl ArchiveKeeper {
 
     fn check_snapshot_encryption_keys(
         &self,
-        base: BaseName,
+        base: BaseSnapshotName,
         position: &TimelinePosition,
     ) -> Result<SnapshotEncryptionStatus, ArchiveError> {
         let name = base.object_name(position.timeline);
@@ -384,7 +384,7 @@ impl ArchiveKeeper {
         let index = database.index.0;
         let serial = position.serial + 1;
         let time = checkpoint.time.max(position.time);
-        let base = BaseName { index, serial, revision: checkpoint.revision, time };
+        let base = BaseSnapshotName { index, serial, revision: checkpoint.revision, time };
 
         let name = base.object_name(position.timeline);
         let write_result =
@@ -529,7 +529,7 @@ impl ArchiveKeeper {
             .store
             .list(&directory, "", DELETIONS_PER_PASS)
             .map_err(ArchiveError::store(&directory))?;
-        let cutoff_ms = listing.last_written().saturating_sub(ORIGINAL_RETENTION_MS);
+        let cutoff_ms = listing.last_written_at().saturating_sub(ORIGINAL_RETENTION_MS);
         let mut reader = LogReader::new(&self.archive, listing);
         let mut result = Ok(());
 
@@ -621,7 +621,7 @@ impl ArchiveKeeper {
     /// Checks the base snapshot that is about to become the oldest one, and caches the result.
     fn is_oldest_retained_snapshot_damaged(
         &mut self,
-        (base, metadata): &(BaseName, ListedObject),
+        (base, metadata): &(BaseSnapshotName, ListedObject),
         position: &TimelinePosition,
     ) -> Result<bool, ArchiveError> {
         if let Some(cached_check) = &self.oldest_retained_check
@@ -670,7 +670,8 @@ impl ArchiveKeeper {
         for number in
             self.archive.timelines()?.into_iter().filter(|number| *number != listing.number)
         {
-            if TimelineListing::read_log(&self.archive, number)?.last_written() > retention_start {
+            if TimelineListing::read_log(&self.archive, number)?.last_written_at() > retention_start
+            {
                 continue;
             }
 
@@ -701,19 +702,19 @@ impl ArchiveKeeper {
     /// state.
     fn retention_start(&self, listing: &TimelineListing) -> Option<u64> {
         let retention_ms = u64::try_from(self.settings.retention.as_millis()).unwrap_or(u64::MAX);
-        let may_delete = retention_ms > 0 && listing.trusted_serial().is_none();
-        may_delete.then(|| listing.last_written().saturating_sub(retention_ms))
+        let may_delete = retention_ms > 0 && listing.trusted_snapshot_serial().is_none();
+        may_delete.then(|| listing.last_written_at().saturating_sub(retention_ms))
     }
 }
 
 fn is_base_snapshot_due(listing: &TimelineListing) -> bool {
     let Some((base, metadata)) = listing.bases.last() else { return true };
     let has_failed_verification = listing.failure.is_some_and(|failure| {
-        (metadata.created_at..=listing.last_written()).contains(&failure.time)
+        (metadata.created_at..=listing.last_written_at()).contains(&failure.time)
     });
 
     base.serial < listing.first_serial_after_last_gap()
         || has_failed_verification
-        || listing.last_written().saturating_sub(metadata.created_at) >= BASE_INTERVAL_MS
+        || listing.last_written_at().saturating_sub(metadata.created_at) >= BASE_INTERVAL_MS
         || listing.log_bytes_from(base.serial) >= BASE_LOG_BYTES.max(metadata.bytes)
 }

@@ -44,7 +44,7 @@ pub use error::ArchiveError;
 pub use health::{ArchiveHealth, ArchiveProblem};
 pub use keeper::ArchiveKeeper;
 pub use listing::TimelineListing;
-pub use names::{BaseName, FailedVerification, PassedVerification};
+pub use names::{BaseSnapshotName, FailedVerification, PassedVerification};
 pub use object::{LogObject, TimelineCause};
 pub use replay::{
     ArchiveReplay, ReplayError, ReplayProgress, ReplayTarget, choose_unused_revision,
@@ -54,7 +54,7 @@ pub use source::{
 };
 pub use standby::Standby;
 pub use store::{ArchiveCipher, ArchiveStore, ArchiveStoreError, ListedObject, NoEncryption};
-pub use timeline::{Timeline, choose_newest_timeline, choose_timeline, is_superseded};
+pub use timeline::{Timeline, choose_newest_timeline, choose_timeline, is_timeline_superseded};
 pub use verify::{VerificationReport, VerificationScope, verify};
 
 /// Formats Unix milliseconds as an RFC 3339 timestamp, saturating at the latest supported date.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::archive::{Archive, extract_from_merged_object};
 use crate::error::ArchiveError;
 use crate::health::ArchiveHealth;
-use crate::names::{self, BaseName, FailedVerification, PassedVerification};
+use crate::names::{self, BaseSnapshotName, FailedVerification, PassedVerification};
 use crate::object::LogObject;
 use crate::store::ListedObject;
 
@@ -42,7 +42,7 @@ pub struct TimelineListing {
     /// The timeline's number, which is also the name of its directory.
     pub number: u32,
     /// The base snapshots, oldest first.
-    pub bases: Vec<(BaseName, ListedObject)>,
+    pub bases: Vec<(BaseSnapshotName, ListedObject)>,
     /// The most recent successful verification.
     pub last_success: Option<PassedVerification>,
     /// The most recent verification, if it failed.
@@ -60,7 +60,7 @@ impl TimelineListing {
         let bases = archive
             .list(number, names::BASE_DIR, "")?
             .into_iter()
-            .filter_map(|object| Some((BaseName::parse(&object.name)?, object)))
+            .filter_map(|object| Some((BaseSnapshotName::parse(&object.name)?, object)))
             .collect();
         Ok(TimelineListing { bases, ..TimelineListing::read_log(archive, number)? })
     }
@@ -75,7 +75,7 @@ impl TimelineListing {
                 self.last_success = Some(verification);
                 self.failure = None;
             } else if let Some(failure) = FailedVerification::parse(&result) {
-                let trusted_serial = self.trusted_serial().or(failure.trusted_serial);
+                let trusted_serial = self.trusted_snapshot_serial().or(failure.trusted_serial);
                 self.failure = Some(FailedVerification { trusted_serial, ..failure });
             }
         }
@@ -179,8 +179,7 @@ impl TimelineListing {
 
     /// Returns the serial number of the last trusted base snapshot, if later snapshots diverge from
     /// the log.
-    // RENAME trusted_serial=trusted_snapshot_serial
-    pub fn trusted_serial(&self) -> Option<u64> {
+    pub fn trusted_snapshot_serial(&self) -> Option<u64> {
         self.failure?.trusted_serial
     }
 
@@ -229,8 +228,7 @@ impl TimelineListing {
     /// Returns the oldest base snapshot whose subsequent log still exists, or else the newest
     /// snapshot. A verified snapshot may be older, because it is retained after its log has
     /// expired.
-    // RENAME first_base=oldest_replayable_base
-    pub fn first_base(&self) -> Option<BaseName> {
+    pub fn oldest_replayable_base(&self) -> Option<BaseSnapshotName> {
         let oldest_serial = self.segments().next()?.first;
         let mut bases = self.bases.iter().map(|(base, _)| *base);
         bases.clone().find(|base| base.serial >= oldest_serial).or_else(|| bases.next_back())
@@ -240,20 +238,18 @@ impl TimelineListing {
     /// one.
     pub fn missing_log_object(&self) -> Option<String> {
         let serial = self.first_serial_after_last_gap().checked_sub(1)?;
-        (serial >= self.first_base()?.serial)
+        (serial >= self.oldest_replayable_base()?.serial)
             .then(|| names::object_name(self.number, names::LOG_DIR, &[serial]))
     }
 
     /// Returns the time of the oldest log object, on the store's clock.
-    // RENAME first_written=first_written_at
-    pub(crate) fn first_written(&self) -> Option<u64> {
+    pub(crate) fn first_written_at(&self) -> Option<u64> {
         self.segments().next().map(|segment| segment.metadata.created_at)
     }
 
     /// Returns when the newest log object was stored, in Unix milliseconds on the store's clock, or
     /// 0 if there is none.
-    // RENAME last_written=last_written_at
-    pub fn last_written(&self) -> u64 {
+    pub fn last_written_at(&self) -> u64 {
         self.segments().next_back().map_or(0, |segment| segment.metadata.created_at)
     }
 

@@ -41,8 +41,7 @@ pub(crate) fn parse_numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
 
 /// The fields encoded in the name of a base snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME BaseName=BaseSnapshotName
-pub struct BaseName {
+pub struct BaseSnapshotName {
     /// Index of the last entry in the base snapshot.
     pub index: u64,
     /// Serial number of the log object at which a replay from this base snapshot starts.
@@ -53,15 +52,15 @@ pub struct BaseName {
     pub time: u64,
 }
 
-impl BaseName {
-    pub(crate) fn parse(name: &str) -> Option<BaseName> {
+impl BaseSnapshotName {
+    pub(crate) fn parse(name: &str) -> Option<BaseSnapshotName> {
         let [index, serial, revision, time] = parse_numbers(name)?;
-        Some(BaseName { index, serial, revision: revision.cast_signed(), time })
+        Some(BaseSnapshotName { index, serial, revision: revision.cast_signed(), time })
     }
 
     /// Returns the full name of this base snapshot in the given timeline.
     pub fn object_name(self, timeline: u32) -> String {
-        let BaseName { index, serial, revision, time } = self;
+        let BaseSnapshotName { index, serial, revision, time } = self;
         object_name(timeline, BASE_DIR, &[index, serial, revision.cast_unsigned(), time])
     }
 }

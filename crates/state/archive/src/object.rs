@@ -140,8 +140,11 @@ pub(crate) struct MachineOptions {
 
 impl From<mainstay_apply::StateMachineOptions> for MachineOptions {
     fn from(options: mainstay_apply::StateMachineOptions) -> MachineOptions {
-        let mainstay_apply::StateMachineOptions { lease_ttl_min, persist_checkpoints, .. } =
-            options;
+        let mainstay_apply::StateMachineOptions {
+            lease_ttl_min,
+            persist_lease_checkpoints: persist_checkpoints,
+            ..
+        } = options;
         let learners_max = options.learners_max as u64;
         MachineOptions { lease_ttl_min, learners_max, persist_checkpoints }
     }
@@ -152,7 +155,7 @@ impl From<MachineOptions> for mainstay_apply::StateMachineOptions {
         mainstay_apply::StateMachineOptions {
             lease_ttl_min: options.lease_ttl_min,
             learners_max: usize::try_from(options.learners_max).unwrap_or(usize::MAX),
-            persist_checkpoints: options.persist_checkpoints,
+            persist_lease_checkpoints: options.persist_checkpoints,
             // Disable the quota, which only affects responses. A NOSPACE alarm is replayed from its
             // own entry.
             quota: Quota::from_flag(-1),

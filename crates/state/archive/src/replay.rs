@@ -21,7 +21,7 @@ use crate::disk_file::DiskFile;
 use crate::error::ArchiveError;
 use crate::format_time;
 use crate::listing::{LogReader, TimelineListing, list_unmerged_after};
-use crate::names::BaseName;
+use crate::names::BaseSnapshotName;
 use crate::object::{LogObject, MachineOptions};
 use crate::source::ArchiveCheckpoint;
 use crate::store::ListedObject;
@@ -52,7 +52,7 @@ pub enum ReplayTarget {
 
 impl ReplayTarget {
     /// Returns whether the target is at or after the state of `base`.
-    pub(crate) fn is_reachable_from(self, base: &BaseName) -> bool {
+    pub(crate) fn is_reachable_from(self, base: &BaseSnapshotName) -> bool {
         match self {
             ReplayTarget::Time(time) => base.time <= time,
             ReplayTarget::Revision(revision) => base.revision <= revision,
@@ -105,7 +105,7 @@ pub enum ReplayError {
         /// The last state that could be rebuilt.
         reached: ArchiveCheckpoint,
         /// The first base snapshot after the unusable object, from which restores work again.
-        next_base: Option<BaseName>,
+        next_base: Option<BaseSnapshotName>,
     },
     /// No base snapshot before the target can be used.
     #[error(
@@ -118,7 +118,7 @@ pub enum ReplayError {
         /// The error for the newest base snapshot before the target.
         error: Box<ArchiveError>,
         /// The first base snapshot after the target.
-        next_base: Option<BaseName>,
+        next_base: Option<BaseSnapshotName>,
     },
     /// A base snapshot differs from the replay of the preceding entries. Includes the name of the
     /// snapshot and the part of the state that differs.
@@ -174,7 +174,7 @@ fn not_covered_hint(target: ReplayTarget) -> &'static str {
     }
 }
 
-fn format_restore_point(base: BaseName) -> String {
+fn format_restore_point(base: BaseSnapshotName) -> String {
     format!("from {} (revision {})", format_time(base.time), base.revision)
 }
 
@@ -219,8 +219,7 @@ pub(crate) struct ReplayCursor {
 
 /// Applies the entries of a timeline to a state machine backed by a scratch database.
 pub struct ArchiveReplay {
-    // RENAME machine=state_machine
-    machine: StateMachine,
+    state_machine: StateMachine,
     disk: Arc<dyn Disk>,
     path: PathBuf,
     listing: TimelineListing,
@@ -229,8 +228,7 @@ pub struct ArchiveReplay {
     /// The log object at the cursor, if it has already been read.
     object: Option<LogObject>,
     /// The index and revision that the replay has reached, with an upper bound on their time.
-    // RENAME reached=checkpoint
-    reached: ArchiveCheckpoint,
+    checkpoint: ArchiveCheckpoint,
     /// The errors for newer base snapshots that had to be skipped.
     pub warnings: Vec<ArchiveError>,
     progress: Box<dyn Fn(u64)>,
@@ -252,8 +250,9 @@ impl ArchiveReplay {
     ) -> Result<ArchiveReplay, ReplayError> {
         let listing = &timeline.listing;
         let mut warnings = Vec::new();
-        let is_trusted =
-            |base: &BaseName| listing.trusted_serial().is_none_or(|serial| base.serial <= serial);
+        let is_trusted = |base: &BaseSnapshotName| {
+            listing.trusted_snapshot_serial().is_none_or(|serial| base.serial <= serial)
+        };
         for listed_base in listing.bases.iter().rev() {
             let (base, _) = listed_base;
             if !target.is_reachable_from(base) || !is_trusted(base) {
@@ -287,7 +286,7 @@ impl ArchiveReplay {
     pub(crate) fn from_base_snapshot(
         archive: &Archive,
         timeline: &Timeline,
-        (base, metadata): &(BaseName, ListedObject),
+        (base, metadata): &(BaseSnapshotName, ListedObject),
         disk: &Arc<dyn Disk>,
         path: &Path,
         progress: &ReplayProgress,
@@ -312,7 +311,7 @@ impl ArchiveReplay {
         let state_machine = open_base_snapshot(&name, *base, disk, path, last_object.options)?;
         let revision = state_machine.view().revision();
         let mut replay = ArchiveReplay {
-            machine: state_machine,
+            state_machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
             listing: listing.clone(),
@@ -327,7 +326,7 @@ impl ArchiveReplay {
                 complete_until: 0,
             },
             object: None,
-            reached: ArchiveCheckpoint {
+            checkpoint: ArchiveCheckpoint {
                 index: base.index,
                 revision,
                 time: base.time,
@@ -359,14 +358,14 @@ impl ArchiveReplay {
         let revision = state_machine.view().revision();
         let listing = TimelineListing { number: cursor.timeline, ..TimelineListing::default() };
         Ok(ArchiveReplay {
-            machine: state_machine,
+            state_machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
             reader: LogReader::new(archive, &listing),
             listing,
             cursor,
             object: None,
-            reached: ArchiveCheckpoint {
+            checkpoint: ArchiveCheckpoint {
                 index,
                 revision,
                 time: cursor.time,
@@ -379,8 +378,8 @@ impl ArchiveReplay {
 
     pub(crate) fn cursor(&self) -> ReplayCursor {
         ReplayCursor {
-            time: self.reached.time,
-            complete_until: self.reached.complete_until,
+            time: self.checkpoint.time,
+            complete_until: self.checkpoint.complete_until,
             ..self.cursor
         }
     }
@@ -405,20 +404,18 @@ impl ArchiveReplay {
     }
 
     /// Stops reporting progress, and drops the callback.
-    // RENAME end_progress=stop_reporting_progress
-    pub fn end_progress(&mut self) {
+    pub fn stop_reporting_progress(&mut self) {
         self.progress = Box::new(|_| {});
     }
 
     /// Returns the state machine that holds the replayed state.
-    // RENAME machine=state_machine
-    pub fn machine(&self) -> &StateMachine {
-        &self.machine
+    pub fn state_machine(&self) -> &StateMachine {
+        &self.state_machine
     }
 
     /// Returns the current index and revision, and a time at which the cluster was in this state.
     pub fn checkpoint(&self) -> ArchiveCheckpoint {
-        self.reached
+        self.checkpoint
     }
 
     /// Applies the entries up to `target`, calling `on_change` with each key change and its time in
@@ -457,8 +454,8 @@ impl ArchiveReplay {
 
     fn has_reached(&self, target: ReplayTarget) -> bool {
         match target {
-            ReplayTarget::Revision(revision) => self.reached.revision >= revision,
-            ReplayTarget::Index(index) => self.reached.index >= index,
+            ReplayTarget::Revision(revision) => self.checkpoint.revision >= revision,
+            ReplayTarget::Index(index) => self.checkpoint.index >= index,
             ReplayTarget::Time(_) | ReplayTarget::Latest => false,
         }
     }
@@ -466,13 +463,13 @@ impl ArchiveReplay {
     /// Called at the end of the timeline. Fails if the target lies beyond that end.
     fn check_target_covered(&self, target: ReplayTarget) -> Result<(), ReplayError> {
         if target == ReplayTarget::Latest
-            || matches!(target, ReplayTarget::Time(target_time) if target_time <= self.reached.time)
+            || matches!(target, ReplayTarget::Time(target_time) if target_time <= self.checkpoint.time)
         {
             return Ok(());
         }
 
-        let time = format_time(self.reached.time);
-        let revision = self.reached.revision;
+        let time = format_time(self.checkpoint.time);
+        let revision = self.checkpoint.revision;
         let description =
             format!("timeline {} ends at {time}, revision {revision}", self.listing.number);
         Err(ReplayError::NotCovered(target, vec![description]))
@@ -491,9 +488,10 @@ impl ArchiveReplay {
             self.reader.read(self.cursor.serial).map_err(|error| self.to_replay_error(error))?;
         (self.progress)(self.reader.bytes_read);
 
-        let is_contiguous = previous.map_or(object.start.index <= self.reached.index, |previous| {
-            previous.end == object.start
-        });
+        let is_contiguous = previous
+            .map_or(object.start.index <= self.checkpoint.index, |previous| {
+                previous.end == object.start
+            });
         if object.timeline_id != self.cursor.timeline_id || !is_contiguous {
             let reason = "it does not continue the objects before it";
             return Err(self.to_replay_error(ArchiveError::damaged(&object.name, reason)));
@@ -509,7 +507,7 @@ impl ArchiveReplay {
 
         let mut bases = self.listing.bases.iter().map(|(base, _)| *base);
         let next_base = bases.find(|base| base.serial > self.cursor.serial);
-        ReplayError::Broken { error: Box::new(error), reached: self.reached, next_base }
+        ReplayError::Broken { error: Box::new(error), reached: self.checkpoint, next_base }
     }
 
     /// Applies an object's entries up to the target, and returns whether the target was reached.
@@ -519,17 +517,17 @@ impl ArchiveReplay {
         target: ReplayTarget,
         on_change: &mut dyn FnMut(u64, &TxnEvent),
     ) -> Result<bool, ReplayError> {
-        self.machine.set_options(object.options.into());
+        self.state_machine.set_options(object.options.into());
         let is_after_target =
             |time: u64| matches!(target, ReplayTarget::Time(target_time) if time > target_time);
-        if object.start.index == self.reached.index {
+        if object.start.index == self.checkpoint.index {
             self.set_complete_until(object.start_complete_until);
         }
 
         let mut checkpoints = object.checkpoints.iter().chain([&object.bound]).peekable();
         for entry in &object.entries {
             let index = entry.index.unwrap_or(0);
-            if index <= self.reached.index {
+            if index <= self.checkpoint.index {
                 continue;
             }
 
@@ -552,7 +550,7 @@ impl ArchiveReplay {
             }
 
             let revision =
-                events.first().map_or(self.reached.revision, |event| event.revision.main);
+                events.first().map_or(self.checkpoint.revision, |event| event.revision.main);
             if next_checkpoint.index == index && next_checkpoint.revision != revision {
                 let reason = format!(
                     "entry {index} originally produced revision {}, but now produces \
@@ -561,23 +559,27 @@ impl ArchiveReplay {
                 );
                 return Err(self.to_replay_error(damage_error(reason)));
             }
-            self.reached =
-                ArchiveCheckpoint { index, revision, time: next_checkpoint.time, ..self.reached };
+            self.checkpoint = ArchiveCheckpoint {
+                index,
+                revision,
+                time: next_checkpoint.time,
+                ..self.checkpoint
+            };
         }
 
         self.set_complete_until(object.complete_until());
-        if object.end.index < self.reached.index {
+        if object.end.index < self.checkpoint.index {
             return Ok(false);
         }
 
         // An empty object proves that the state remained unchanged until the object's time.
-        if object.entries.is_empty() && object.bound.time > self.reached.time {
+        if object.entries.is_empty() && object.bound.time > self.checkpoint.time {
             match target {
                 ReplayTarget::Time(target_time) if target_time <= object.bound.time => {
                     return Ok(true);
                 }
                 ReplayTarget::Time(_) | ReplayTarget::Latest => {
-                    self.reached.time = object.bound.time
+                    self.checkpoint.time = object.bound.time
                 }
                 ReplayTarget::Revision(_) | ReplayTarget::Index(_) => {}
             }
@@ -587,7 +589,7 @@ impl ArchiveReplay {
 
     fn set_complete_until(&mut self, time_ms: u64) {
         if time_ms > 0 {
-            self.reached.complete_until = time_ms;
+            self.checkpoint.complete_until = time_ms;
         }
     }
 
@@ -596,9 +598,9 @@ impl ArchiveReplay {
         let entry = entry_from_pb(entry.clone())
             .map_err(|error| ArchiveError::damaged(&describe_entry(), error))?;
 
-        let outcome = self.machine.apply(&entry, |_| false)?;
+        let outcome = self.state_machine.apply(&entry, |_| false)?;
         if let Some(batch) = outcome.batch {
-            self.machine.backend().append(batch);
+            self.state_machine.backend().append(batch);
         }
         self.finish_compaction()?;
         Ok(outcome.events)
@@ -607,13 +609,14 @@ impl ArchiveReplay {
     /// Runs any pending compaction to completion, committing whenever too many rows are in memory.
     fn finish_compaction(&mut self) -> Result<(), ReplayError> {
         loop {
-            if self.machine.backend().pending_bytes() >= PENDING_BYTES_MAX {
-                self.machine.backend().commit()?;
+            if self.state_machine.backend().pending_bytes() >= PENDING_BYTES_MAX {
+                self.state_machine.backend().commit()?;
             }
-            let Some((batch, _)) = self.machine.compaction_slice(COMPACTION_BATCH_ROWS) else {
+            let Some((batch, _)) = self.state_machine.run_compaction_step(COMPACTION_BATCH_ROWS)
+            else {
                 return Ok(());
             };
-            self.machine.backend().append(batch);
+            self.state_machine.backend().append(batch);
         }
     }
 
@@ -622,7 +625,7 @@ impl ArchiveReplay {
     /// # Errors
     /// Fails if the database cannot be written.
     pub fn close(self) -> Result<PathBuf, ReplayError> {
-        self.machine.backend().commit()?;
+        self.state_machine.backend().commit()?;
         Ok(self.path)
     }
 
@@ -657,7 +660,7 @@ fn download_base_snapshot(
 /// Verifies a downloaded base snapshot, and opens it as a database.
 fn open_base_snapshot(
     name: &str,
-    base: BaseName,
+    base: BaseSnapshotName,
     disk: &Arc<dyn Disk>,
     path: &Path,
     options: MachineOptions,

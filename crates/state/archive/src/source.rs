@@ -31,8 +31,7 @@ pub struct ArchiveSettings {
     /// The ID of the member's cluster.
     pub cluster: ClusterId,
     /// The state machine's options, which are archived because a replay must use the same ones.
-    // RENAME machine=state_machine_options
-    pub machine: mainstay_apply::StateMachineOptions,
+    pub state_machine_options: mainstay_apply::StateMachineOptions,
     /// How often new entries are archived (`--archive-interval`).
     pub interval: Duration,
     /// How long history is kept (`--archive-retention`). Zero keeps everything.

@@ -133,7 +133,7 @@ impl Standby {
         } else if let cursor = replay.cursor()
             && cursor != previous_cursor
         {
-            replay.machine().backend().commit()?;
+            replay.state_machine().backend().commit()?;
             self.last_arrival = self.clock.now();
             self.save_cursor(cursor)?;
         }
@@ -211,7 +211,7 @@ impl Standby {
             self.archive.timelines()?.into_iter().filter(|number| *number != listing.number)
         {
             let margin_ms = if number > listing.number { CONFLICT_MARGIN_MS } else { 0 };
-            let written_at = TimelineListing::read_log(&self.archive, number)?.last_written();
+            let written_at = TimelineListing::read_log(&self.archive, number)?.last_written_at();
             if written_at > 0 {
                 other_timelines_written_at =
                     other_timelines_written_at.max(written_at.saturating_add(margin_ms));
@@ -221,7 +221,7 @@ impl Standby {
         // List the followed timeline last, so that slow requests cannot make it look stale.
         Ok(other_timelines_written_at > 0
             && other_timelines_written_at
-                > TimelineListing::read_log(&self.archive, listing.number)?.last_written())
+                > TimelineListing::read_log(&self.archive, listing.number)?.last_written_at())
     }
 
     /// Replaces the database with the newest base snapshot of a timeline.

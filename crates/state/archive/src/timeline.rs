@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::archive::Archive;
 use crate::error::ArchiveError;
 use crate::listing::{LogReader, TimelineListing};
-use crate::names::{self, BaseName};
+use crate::names::{self, BaseSnapshotName};
 use crate::object::LogObject;
 use crate::read_back::ReadBackChecker;
 use crate::replay::{ReplayError, ReplayTarget};
@@ -89,11 +89,11 @@ impl Timeline {
         let cutoff_ms = newer.last_object.bound.time.saturating_sub(INACTIVE_AFTER_MS);
         newer
             .listing
-            .first_base()
+            .oldest_replayable_base()
             .is_some_and(|base| self.last_object.bound.time <= base.time.max(cutoff_ms))
     }
 
-    pub(crate) fn newest_base(&self) -> Option<BaseName> {
+    pub(crate) fn newest_base(&self) -> Option<BaseSnapshotName> {
         self.listing.bases.last().map(|(base, _)| *base)
     }
 
@@ -119,7 +119,7 @@ impl Timeline {
     pub fn describe(&self) -> String {
         let number = self.listing.number;
         let end = self.last_object.bound;
-        let Some(base) = self.listing.first_base() else {
+        let Some(base) = self.listing.oldest_replayable_base() else {
             return format!("timeline {number} has no base yet");
         };
 
@@ -209,12 +209,12 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
             continue;
         };
 
-        let newest_write_time = newest_timeline.listing.last_written();
+        let newest_write_time = newest_timeline.listing.last_written_at();
         match read_result {
             // Ignore an unreadable older timeline. It may be in cold storage, or its key may be
             // retired.
             Err(_)
-                if TimelineListing::read_log(archive, number)?.last_written()
+                if TimelineListing::read_log(archive, number)?.last_written_at()
                     <= newest_write_time => {}
             Err(error) => return Err(error.into()),
             Ok(None) => {}
@@ -222,7 +222,7 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
             // Copying an archive changes the store's timestamps, and the clocks of members may be
             // skewed.
             Ok(Some(timeline))
-                if timeline.listing.last_written() > newest_write_time
+                if timeline.listing.last_written_at() > newest_write_time
                     && timeline.last_object.bound.time > newest_timeline.last_object.bound.time =>
             {
                 return Err(ReplayError::Forked(vec![
@@ -243,14 +243,13 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
 ///
 /// # Errors
 /// Fails if the store cannot be listed.
-// RENAME is_superseded=is_timeline_superseded
-pub fn is_superseded(archive: &Archive, number: u32) -> Result<bool, ArchiveError> {
+pub fn is_timeline_superseded(archive: &Archive, number: u32) -> Result<bool, ArchiveError> {
     let mut other_timelines_written_at = 0;
     for other_number in
         archive.timelines()?.into_iter().filter(|other_number| *other_number != number)
     {
         other_timelines_written_at = other_timelines_written_at
-            .max(TimelineListing::read_log(archive, other_number)?.last_written());
+            .max(TimelineListing::read_log(archive, other_number)?.last_written_at());
     }
 
     let listing = TimelineListing::read_log(archive, number)?;
@@ -261,5 +260,5 @@ pub fn is_superseded(archive: &Archive, number: u32) -> Result<bool, ArchiveErro
         None => false,
     };
     let margin_ms = if has_stopped { 0 } else { INACTIVE_AFTER_MS };
-    Ok(other_timelines_written_at > listing.last_written().saturating_add(margin_ms))
+    Ok(other_timelines_written_at > listing.last_written_at().saturating_add(margin_ms))
 }

@@ -10,7 +10,7 @@ use mainstay_env::{Clock, Disk};
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::names::{self, BaseName, FailedVerification, PassedVerification};
+use crate::names::{self, BaseSnapshotName, FailedVerification, PassedVerification};
 use crate::replay::{ArchiveReplay, ReplayError, ReplayProgress, ReplayTarget};
 use crate::source::ArchiveCheckpoint;
 use crate::store::ListedObject;
@@ -101,9 +101,9 @@ pub fn verify(
 fn select_base_snapshots(
     timeline: &Timeline,
     scope: VerificationScope,
-) -> Vec<&(BaseName, ListedObject)> {
+) -> Vec<&(BaseSnapshotName, ListedObject)> {
     let listing = &timeline.listing;
-    let first_base = listing.first_base();
+    let first_base = listing.oldest_replayable_base();
     let mut bases: Vec<_> = listing
         .bases
         .iter()
@@ -114,7 +114,7 @@ fn select_base_snapshots(
 
     let newest_index = bases.len().saturating_sub(1);
     let trusted_index =
-        bases.iter().position(|(base, _)| Some(base.serial) == listing.trusted_serial());
+        bases.iter().position(|(base, _)| Some(base.serial) == listing.trusted_snapshot_serial());
     let first_index_after_failure = listing.failure.and_then(|failure| {
         bases.iter().position(|(_, metadata)| metadata.created_at > failure.time)
     });
@@ -144,13 +144,13 @@ fn select_base_snapshots(
 fn delete_obsolete_objects(
     archive: &Archive,
     timeline: &Timeline,
-    verified_bases: &[&(BaseName, ListedObject)],
+    verified_bases: &[&(BaseSnapshotName, ListedObject)],
     result_name: &str,
 ) -> Result<(), ArchiveError> {
     let number = timeline.listing.number;
     let listing = &timeline.listing;
     if let [(trusted_base, _), (newest_base, _)] = verified_bases
-        && Some(trusted_base.serial) == listing.trusted_serial()
+        && Some(trusted_base.serial) == listing.trusted_snapshot_serial()
     {
         for (base, _) in &listing.bases {
             if (trusted_base.serial + 1..newest_base.serial).contains(&base.serial) {
@@ -184,7 +184,7 @@ struct ArchiveVerifier<'a> {
 impl ArchiveVerifier<'_> {
     fn compare_and_restore(
         &mut self,
-        bases: &[&(BaseName, ListedObject)],
+        bases: &[&(BaseSnapshotName, ListedObject)],
     ) -> Result<VerificationReport, ReplayError> {
         let Some(newest_base) = bases.last() else {
             return Err(ReplayError::NotCovered(
@@ -201,7 +201,7 @@ impl ArchiveVerifier<'_> {
             let result = self.load_and_compare_snapshot(pair[0], replayed_state.take()).and_then(
                 |mut replay| {
                     replay.run(ReplayTarget::Index(next_base.index), &mut |_, _| {})?;
-                    summarize_state(replay.machine())
+                    summarize_state(replay.state_machine())
                 },
             );
             match result {
@@ -209,7 +209,7 @@ impl ArchiveVerifier<'_> {
                 // divergence.
                 Err(error)
                     if error.object_error().is_some_and(|error| !error.is_damage())
-                        && self.timeline.listing.trusted_serial().is_none() =>
+                        && self.timeline.listing.trusted_snapshot_serial().is_none() =>
                 {
                     locked_errors.push(error)
                 }
@@ -245,7 +245,7 @@ impl ArchiveVerifier<'_> {
     /// if any.
     fn load_and_compare_snapshot(
         &mut self,
-        base: &(BaseName, ListedObject),
+        base: &(BaseSnapshotName, ListedObject),
         replayed_state: Option<StateSummary>,
     ) -> Result<ArchiveReplay, ReplayError> {
         let ArchiveVerifier { archive, timeline, disk, scratch_path, progress, .. } = *self;
@@ -261,7 +261,7 @@ impl ArchiveVerifier<'_> {
         )?;
         if let Some(replayed_state) = replayed_state {
             let name = base_name.object_name(timeline.listing.number);
-            compare_states(&replayed_state, &summarize_state(replay.machine())?, name)?;
+            compare_states(&replayed_state, &summarize_state(replay.state_machine())?, name)?;
         }
 
         self.trusted_serial = Some(base_name.serial);

@@ -153,8 +153,7 @@ impl LeaseTable {
     }
 
     /// Returns the leases with a checkpoint, ordered by id.
-    // RENAME checkpointed=checkpointed_lease_ids
-    pub fn checkpointed(&self) -> impl Iterator<Item = LeaseId> {
+    pub fn checkpointed_lease_ids(&self) -> impl Iterator<Item = LeaseId> {
         self.checkpointed.into_iter().copied()
     }
 
@@ -188,8 +187,7 @@ impl LeaseTable {
     }
 
     /// Returns the lease to which `key` is attached.
-    // RENAME owner=lease_of_key
-    pub fn owner(&self, key: &[u8]) -> Option<LeaseId> {
+    pub fn lease_of_key(&self, key: &[u8]) -> Option<LeaseId> {
         self.lease_by_key.get(key).copied()
     }
 

@@ -115,8 +115,7 @@ impl LeaseTimer {
     /// Creates the timer of a new leader. Each lease gets its remaining TTL plus `extension`
     /// (etcd: one election timeout). With 1000 or more leases, the expiries are spread out
     /// to 750 per second.
-    // RENAME promote=for_new_leader
-    pub fn promote(
+    pub fn for_new_leader(
         options: LeaseTimerOptions,
         now: Duration,
         extension: Duration,

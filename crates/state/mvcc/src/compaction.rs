@@ -40,8 +40,7 @@ impl RunningCompaction {
 
 /// Maximum number of rows deleted in one compaction step, which also bounds the number of keys
 /// examined. A step takes about half a millisecond, during which no entry can be applied.
-// RENAME COMPACTION_SLICE_ROWS=COMPACTION_STEP_ROWS
-pub const COMPACTION_SLICE_ROWS: usize = 100;
+pub const COMPACTION_STEP_ROWS: usize = 100;
 /// Maximum number of keys examined for each row that a step may delete.
 const EXAMINED_KEYS_PER_ROW: usize = 8;
 /// Maximum number of keys with older revisions compacted for each row that a step may delete.
@@ -56,8 +55,7 @@ const COLLECTED_MEMORY_UNITS_MAX: usize = 1 << 20;
 
 /// The result of one bounded step of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME CompactionSlice=CompactionStep
-pub struct CompactionSlice {
+pub struct CompactionStep {
     /// The revision of the compaction.
     pub revision: i64,
     /// Number of deleted rows.
@@ -77,12 +75,11 @@ impl MvccStore {
     ///
     /// Returns `None` when nothing is left to do. The batch must carry the index and term of the
     /// last applied entry.
-    // RENAME run_compaction_slice=run_compaction_step
-    pub fn run_compaction_slice(
+    pub fn run_compaction_step(
         &mut self,
         limit: usize,
         batch: &mut Batch,
-    ) -> Option<CompactionSlice> {
+    ) -> Option<CompactionStep> {
         let mut compaction = self.compaction.take()?;
         let limit = limit.max(1);
         if !compaction.is_deleting {
@@ -90,7 +87,7 @@ impl MvccStore {
         }
 
         let mut deleted_rows = 0;
-        while compaction.is_deleting && deleted_rows < limit.min(COMPACTION_SLICE_ROWS) {
+        while compaction.is_deleting && deleted_rows < limit.min(COMPACTION_STEP_ROWS) {
             let Some((revision, tombstone)) = compaction.rows.pop_first() else { break };
             batch.delete_revision(revision, tombstone);
             deleted_rows += 1;
@@ -105,7 +102,7 @@ impl MvccStore {
         } else {
             self.compaction = Some(compaction);
         }
-        Some(CompactionSlice { revision, deleted_rows, is_finished })
+        Some(CompactionStep { revision, deleted_rows, is_finished })
     }
 
     /// Compacts the next keys of the index and collects their obsolete rows. Switches to
@@ -113,7 +110,7 @@ impl MvccStore {
     fn collect_obsolete_rows(&mut self, compaction: &mut RunningCompaction, limit: usize) {
         let RunningCompaction { revision, next_key, rows, is_deleting } = compaction;
         if let Some(key) = next_key {
-            let rows_max = limit.min(COMPACTION_SLICE_ROWS);
+            let rows_max = limit.min(COMPACTION_STEP_ROWS);
             let limits = CompactionLimits {
                 examined_keys_max: rows_max * EXAMINED_KEYS_PER_ROW,
                 compacted_keys_max: rows_max * COMPACTED_KEYS_PER_ROW,

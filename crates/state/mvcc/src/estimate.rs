@@ -36,8 +36,7 @@ impl View {
     /// For an unsorted request, the first keys are measured exactly, because they may be much
     /// larger than the rest. The remaining keys are assumed to have the average size. At a
     /// past revision, that average includes each key's whole history.
-    // RENAME estimate=estimate_range_memory
-    pub fn estimate(&self, request: &pb::RangeRequest) -> RangeEstimate {
+    pub fn estimate_range_memory(&self, request: &pb::RangeRequest) -> RangeEstimate {
         if request.count_only {
             return RangeEstimate::default();
         }

@@ -60,7 +60,7 @@ mod store;
 mod txn;
 mod view;
 
-pub use compaction::{COMPACTION_SLICE_ROWS, CompactionSlice};
+pub use compaction::{COMPACTION_STEP_ROWS, CompactionStep};
 pub use error::MvccError;
 pub use estimate::RangeEstimate;
 pub use hash::KvHash;

@@ -121,7 +121,7 @@ fn open_verified_db(
     let mut validator = KeyRowValidator::default();
     let visit = &mut |key: &[u8], value: &[u8]| validator.add_row(key, value);
     let open_result =
-        Bolt::open_visiting(disk, path, BoltOptions::default(), Bucket::Key.name(), visit);
+        Bolt::open_and_scan_bucket(disk, path, BoltOptions::default(), Bucket::Key.name(), visit);
     if open_result.is_err() {
         // The open error names only the first damaged page. Report all of them, with bbolt's
         // messages.

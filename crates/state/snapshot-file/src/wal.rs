@@ -7,7 +7,7 @@ use mainstay_env::Disk;
 use mainstay_membership::Membership;
 use mainstay_raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{Index, Term};
-use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
+use mainstay_wal::{SnapshotRecord, Wal, WalMetadata, WalOptions, snap};
 
 use crate::error::SnapshotFileError;
 use crate::initial_members::InitialMembers;
@@ -58,7 +58,7 @@ pub(crate) fn create_wal_and_snap(
     let snapshot =
         Snapshot { data, index: commit_index, term: INITIAL_TERM, conf_state: conf_state.clone() };
     snap::save(&**disk, snap_dir, &snapshot)?;
-    wal.save_snapshot(&SnapshotMark {
+    wal.save_snapshot(&SnapshotRecord {
         index: commit_index,
         term: INITIAL_TERM,
         conf_state: Some(conf_state),
@@ -74,7 +74,7 @@ pub(crate) fn is_freshly_restored(
     wal_dir: &Path,
     metadata: WalMetadata,
 ) -> Result<bool, SnapshotFileError> {
-    let Ok(replay) = mainstay_wal::read(disk, wal_dir, &SnapshotMark::default()) else {
+    let Ok(replay) = mainstay_wal::read(disk, wal_dir, &SnapshotRecord::default()) else {
         return Ok(false);
     };
 

@@ -41,8 +41,7 @@ pub struct HistoryRead {
 
 /// The result of a [`HistoryRead`].
 #[derive(Clone, Debug)]
-// RENAME HistorySlice=HistoryChunk
-pub struct HistorySlice {
+pub struct HistoryChunk {
     /// The batches that have events in the range, in revision order. Each contains all of its
     /// revision's events in the range.
     pub batches: Vec<Arc<EventBatch>>,
@@ -108,7 +107,7 @@ impl WatchHub {
     pub fn complete_history_read(
         &mut self,
         id: HistoryReadId,
-        result: Result<HistorySlice, HistoryError>,
+        result: Result<HistoryChunk, HistoryError>,
         host: &mut dyn WatchHost,
     ) {
         let waiters =
@@ -121,7 +120,7 @@ impl WatchHub {
 
         match result {
             Ok(chunk) => {
-                let HistorySlice { batches, next_revision, view_revision } = chunk;
+                let HistoryChunk { batches, next_revision, view_revision } = chunk;
                 let mut batches: Vec<SharedEventBatch> =
                     batches.into_iter().map(SharedEventBatch::from_history).collect();
                 self.deliver_chunk(&slots, &mut batches, next_revision, view_revision, host);

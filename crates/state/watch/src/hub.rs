@@ -287,8 +287,7 @@ impl WatchHub {
 
     /// Records the newest revision that is visible to readers of the store, whose events may not
     /// have been published yet. New watchers without a start revision begin after this revision.
-    // RENAME observe_store=observe_store_revision
-    pub fn observe_store(&mut self, revision: i64) {
+    pub fn observe_store_revision(&mut self, revision: i64) {
         self.store_revision = self.store_revision.max(revision);
     }
 
@@ -389,8 +388,7 @@ impl WatchHub {
 
     /// Rejects a create request that failed one of the caller's checks. Sending the response
     /// through the hub keeps it in order with the responses to earlier requests.
-    // RENAME refuse=reject_create_request
-    pub fn refuse(
+    pub fn reject_create_request(
         &mut self,
         stream: WatchStreamId,
         reason: Cow<'static, str>,
@@ -418,8 +416,7 @@ impl WatchHub {
 
     /// Cancels a watcher like [`WatchHub::cancel`], but only if its stream had created `ordinal`
     /// watchers before it. A later watcher that reuses the id is not affected.
-    // RENAME revoke=revoke_watcher
-    pub fn revoke(
+    pub fn revoke_watcher(
         &mut self,
         stream: WatchStreamId,
         watch_id: i64,
@@ -442,7 +439,7 @@ impl WatchHub {
 
         self.skip_to(batch.revision - 1, host);
         self.revision = batch.revision;
-        self.observe_store(batch.revision);
+        self.observe_store_revision(batch.revision);
 
         let mut matched_groups = std::mem::take(&mut self.matched_groups);
         for (event_index, event) in batch.events.iter().enumerate() {
@@ -476,7 +473,7 @@ impl WatchHub {
 
         let next_revision = self.revision + 1;
         self.revision = revision;
-        self.observe_store(revision);
+        self.observe_store_revision(revision);
         self.recent_batches.clear();
 
         for slot in self.occupied_slots() {

@@ -74,7 +74,7 @@ mod response;
 mod tail;
 
 pub use event::{EventBatch, EventKind, PrevKvError, WatchEvent};
-pub use history::{HistoryError, HistoryRead, HistoryReadId, HistorySlice};
+pub use history::{HistoryChunk, HistoryError, HistoryRead, HistoryReadId};
 pub use hub::{
     CreateWatcher, WatchCounts, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchStreamId,
     WatcherState,

@@ -17,7 +17,7 @@ use mainstay_testing::gate_or_soak;
 use mainstay_types::KeyRange;
 use mainstay_types::SplitMix64;
 use mainstay_watch::{
-    CreateWatcher, EventBatch, EventKind, HistoryError, HistoryRead, HistorySlice, PrevKvError,
+    CreateWatcher, EventBatch, EventKind, HistoryChunk, HistoryError, HistoryRead, PrevKvError,
     WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseHeader,
     WatchStreamId,
 };
@@ -99,7 +99,7 @@ impl ModelStore {
         &self,
         read: &HistoryRead,
         rng: &mut SplitMix64,
-    ) -> Result<HistorySlice, HistoryError> {
+    ) -> Result<HistoryChunk, HistoryError> {
         if read.start_revision < self.compact_revision {
             return Err(HistoryError::Compacted(self.compact_revision));
         }
@@ -131,7 +131,7 @@ impl ModelStore {
             }
             batches.push(Arc::new(EventBatch { revision: batch.revision, events }));
         }
-        Ok(HistorySlice { batches, next_revision, view_revision: self.revision })
+        Ok(HistoryChunk { batches, next_revision, view_revision: self.revision })
     }
 }
 
@@ -249,7 +249,7 @@ impl HubSimulation {
             13 => self.cancel_random_watcher(),
             14 => {
                 if let Some(stream) = self.pick_stream() {
-                    self.hub.observe_store(self.host.store.revision);
+                    self.hub.observe_store_revision(self.host.store.revision);
                     self.hub.request_progress(stream, &mut self.host);
                 }
             }
@@ -360,7 +360,7 @@ impl HubSimulation {
             ClientWatcher { request: request.clone(), next_revision: None, is_canceled: false },
         );
 
-        self.hub.observe_store(revision);
+        self.hub.observe_store_revision(revision);
         self.hub.create(stream, request, &mut self.host);
         // Consume responses up to the `created` response, which contains the watch id.
         while self.host.outboxes[&stream]

@@ -210,8 +210,7 @@ impl Backend {
     ///
     /// # Errors
     /// Fails in the same cases as [`Backend::open`].
-    // RENAME resume=open_without_scan
-    pub fn resume(
+    pub fn open_without_scan(
         disk: Arc<dyn Disk>,
         path: &Path,
         options: BackendOptions,
@@ -220,7 +219,8 @@ impl Backend {
         remove_temporary_files(&*disk, path)?;
 
         let Some(checksums) = options.checksum_location(&disk) else { return Ok(None) };
-        let Some(bolt) = Bolt::resume(&*disk, path, bolt_options(&options), checksums, lineage)?
+        let Some(bolt) =
+            Bolt::open_without_scan(&*disk, path, bolt_options(&options), checksums, lineage)?
         else {
             return Ok(None);
         };
@@ -318,9 +318,8 @@ impl Backend {
 
     /// Returns the number of open read transactions: the current one, which new views share, plus
     /// any older ones that are still in use.
-    // RENAME open_readers=open_reader_count
-    pub fn open_readers(&self) -> usize {
-        self.inner.shared.lock().reader.open_snapshots()
+    pub fn open_reader_count(&self) -> usize {
+        self.inner.shared.lock().reader.open_snapshot_count()
     }
 
     /// Returns the index and term of the last appended entry.

@@ -85,7 +85,7 @@ impl Bolt {
     /// # Panics
     /// Panics if the file must be created and `options.page_size` is invalid.
     pub fn open(disk: &dyn Disk, path: &Path, options: BoltOptions) -> Result<Self> {
-        Self::open_visiting(disk, path, options, b"", &mut |_, _| {})
+        Self::open_and_scan_bucket(disk, path, options, b"", &mut |_, _| {})
     }
 
     /// Opens a file like [`Bolt::open`], and calls `visit(key, value)` for every row of the
@@ -94,8 +94,7 @@ impl Bolt {
     ///
     /// # Errors
     /// Fails like [`Bolt::open`]. Some rows may have been visited before the failure.
-    // RENAME open_visiting=open_and_scan_bucket
-    pub fn open_visiting(
+    pub fn open_and_scan_bucket(
         disk: &dyn Disk,
         path: &Path,
         options: BoltOptions,
@@ -145,8 +144,7 @@ impl Bolt {
     ///
     /// # Errors
     /// Fails if the file cannot be opened or locked, or if its meta pages are unusable.
-    // RENAME resume=open_without_scan
-    pub fn resume(
+    pub fn open_without_scan(
         disk: &dyn Disk,
         path: &Path,
         options: BoltOptions,
@@ -233,8 +231,7 @@ impl Bolt {
     }
 
     /// Retries writing the checksum file after a failure. Returns `false` if it failed again.
-    // RENAME retry_checksums=retry_checksum_write
-    pub fn retry_checksums(&mut self) -> bool {
+    pub fn retry_checksum_write(&mut self) -> bool {
         // After a failed sync, the checksums in memory may not match the db file, so they must
         // not be stored.
         if self.is_stopped {
@@ -249,8 +246,7 @@ impl Bolt {
     }
 
     /// Sets the callback for damaged pages. Only the first call has an effect.
-    // RENAME on_damage=set_damage_callback
-    pub fn on_damage(&self, callback: DamageCallback) {
+    pub fn set_damage_callback(&self, callback: DamageCallback) {
         // An error means that a callback is already set.
         let _ = self.pager.damage_callback.set(callback);
     }

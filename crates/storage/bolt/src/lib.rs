@@ -80,6 +80,6 @@ pub use cursor::BucketCursor;
 pub use defrag::write_compacted;
 pub use error::{ConsistencyProblem, Error, MetaFault, Result};
 pub use pager::DamageCallback;
-pub use reader::{BoltReader, BucketReader, FileImage};
+pub use reader::{BoltReader, BucketReader, ExportedDbFile};
 pub use scrub::ScrubProgress;
 pub use shrink::{ShrinkGoal, ShrinkProgress};

@@ -156,8 +156,7 @@ impl PageFile {
 
 impl RawPage {
     /// Parses the inline page in a bucket's value. Returns `None` unless it is a leaf.
-    // RENAME inline=parse_inline
-    pub fn inline(bytes: &[u8]) -> Option<RawPage> {
+    pub fn parse_inline(bytes: &[u8]) -> Option<RawPage> {
         let header = PageHeader::read(bytes).filter(|header| header.flags == LEAF)?;
         Some(RawPage { header, bytes: bytes.to_vec() })
     }
@@ -203,8 +202,7 @@ impl RawPage {
     }
 
     /// Returns the page ids on a free list page.
-    // RENAME free_ids=free_page_ids
-    pub fn free_ids(&self) -> Vec<u64> {
+    pub fn free_page_ids(&self) -> Vec<u64> {
         let (_, ids) = read_freelist(self.header, &self.bytes);
         ids
     }

@@ -50,8 +50,7 @@ impl BoltReader {
     }
 
     /// Returns the number of open snapshots of this file, including the one that the writer holds.
-    // RENAME open_snapshots=open_snapshot_count
-    pub fn open_snapshots(&self) -> usize {
+    pub fn open_snapshot_count(&self) -> usize {
         self.0.pager.readers.lock().values().map(|pins| pins.count).sum()
     }
 
@@ -166,11 +165,10 @@ impl BoltReader {
 
     /// Exports the snapshot as a standalone db file, like bbolt's `Tx.WriteTo` (disk.md 4.4).
     #[must_use]
-    // RENAME file_image=export_db
-    pub fn file_image(&self) -> FileImage {
+    pub fn export_db(&self) -> ExportedDbFile {
         let meta = *self.meta();
         let previous_meta = BoltMeta { txid: meta.txid.wrapping_sub(1), ..meta };
-        FileImage {
+        ExportedDbFile {
             reader: self.clone(),
             metas: [meta.encode_page(0), previous_meta.encode_page(1)].concat(),
         }
@@ -308,13 +306,12 @@ pub(crate) fn find_element(
 
 /// The bytes of a standalone db file that contains one snapshot. They are read on demand from the
 /// original file. Created by [`BoltReader::export_db`].
-// RENAME FileImage=ExportedDbFile
-pub struct FileImage {
+pub struct ExportedDbFile {
     reader: BoltReader,
     metas: Vec<u8>,
 }
 
-impl FileImage {
+impl ExportedDbFile {
     /// Returns the length in bytes, which equals [`BoltReader::size`].
     #[must_use]
     pub fn len(&self) -> u64 {

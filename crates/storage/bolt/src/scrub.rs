@@ -105,8 +105,7 @@ impl BoltReader {
     /// # Errors
     /// Fails like [`BoltReader::open`], and also if the checksum file shows that an unfinished
     /// later commit has already written its pages.
-    // RENAME open_previous=open_previous_commit
-    pub fn open_previous(
+    pub fn open_previous_commit(
         disk: &dyn Disk,
         path: &Path,
         checksum_location: Option<&ChecksumLocation>,

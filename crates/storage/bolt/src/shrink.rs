@@ -407,8 +407,7 @@ impl Bolt {
     /// Estimates the file size in bytes after a full defragmentation. The estimate is available
     /// only after a shrink pass with [`ShrinkGoal::pack_leaves`] has read all leaves.
     #[must_use]
-    // RENAME rewritten_size=estimated_defragmented_size
-    pub fn rewritten_size(&self) -> Option<u64> {
+    pub fn estimated_defragmented_size(&self) -> Option<u64> {
         self.shrink_pass
             .as_ref()
             .filter(|shrink_pass| shrink_pass.pack_leaves && shrink_pass.is_finished)
@@ -417,8 +416,7 @@ impl Bolt {
 
     /// Starts a pass that shrinks the file, replacing any active pass. Every
     /// [`Bolt::commit_and_shrink`] continues the pass.
-    // RENAME shrink=start_shrinking
-    pub fn shrink(&mut self, goal: ShrinkGoal) {
+    pub fn start_shrinking(&mut self, goal: ShrinkGoal) {
         let goal_page = goal.bytes.div_ceil(self.pager.page_size as u64);
         self.shrink_pass = Some(ShrinkPass::new(goal_page, goal.pack_leaves));
         self.shrink_error = None;

@@ -90,11 +90,11 @@ mod zeros;
 pub use error::WalError;
 pub use name::{SegmentName, list_segments};
 pub use raw::{RawRecord, read_raw};
-pub use record::{SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
+pub use record::{SnapshotRecord, WalMetadata, WalRecordContent, WalRecordKind};
 pub use replacement::ReplacementLog;
 pub use replay::{
-    WalReplay, exists, has_replaced_entry, lock_segments, read, read_owner, scan_live,
-    valid_snapshots,
+    WalReplay, exists, has_stale_entry_at_applied_index, lock_segments, read, read_owner,
+    scan_live, valid_snapshots,
 };
 pub use segment::TornTail;
 pub use tail::TailReader;

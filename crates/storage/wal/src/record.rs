@@ -60,8 +60,7 @@ pub struct WalMetadata {
 
 /// The log record that refers to a snapshot on disk (`walpb.Snapshot`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME SnapshotMark=SnapshotRecord
-pub struct SnapshotMark {
+pub struct SnapshotRecord {
     /// The last index that the snapshot covers.
     pub index: Index,
     /// The term of the entry at `index`.
@@ -74,7 +73,7 @@ pub struct SnapshotMark {
 /// The term of the entries that add the initial members. The first leader has a higher term.
 pub(crate) const BOOTSTRAP_TERM: Term = Term(1);
 
-impl SnapshotMark {
+impl SnapshotRecord {
     /// Returns whether this may be the initial snapshot of a cluster restored from a backup. The
     /// restored data is not in any entry, so replaying the whole log cannot rebuild the database.
     pub fn may_be_from_restore(&self) -> bool {
@@ -274,7 +273,7 @@ pub enum WalRecordContent {
     /// The term, vote and commit index.
     State(HardState),
     /// A reference to a snapshot on disk.
-    Snapshot(SnapshotMark),
+    Snapshot(SnapshotRecord),
     /// The start of a segment, with only the running checksum.
     Crc,
 }
@@ -322,13 +321,13 @@ fn decode_metadata(data: &[u8]) -> Result<WalMetadata, ContentError> {
     }
 }
 
-fn decode_snapshot(data: &[u8]) -> Result<SnapshotMark, ContentError> {
+fn decode_snapshot(data: &[u8]) -> Result<SnapshotRecord, ContentError> {
     let invalid_data_error =
         |found: String| ContentError::Invalid { expected: "a snapshot's index and term", found };
     let message =
         walpb::Snapshot::decode(data).map_err(|error| invalid_data_error(error.to_string()))?;
     match (message.index, message.term) {
-        (Some(index), Some(term)) => Ok(SnapshotMark {
+        (Some(index), Some(term)) => Ok(SnapshotRecord {
             index: Index(index),
             term: Term(term),
             conf_state: message.conf_state.map(convert::conf_state_from_pb),
@@ -465,7 +464,7 @@ impl RecordEncoder {
         self.encode_frame(KIND_STATE, data.bytes(), &[]);
     }
 
-    pub(crate) fn encode_snapshot(&mut self, snapshot_record: &SnapshotMark) {
+    pub(crate) fn encode_snapshot(&mut self, snapshot_record: &SnapshotRecord) {
         let message = walpb::Snapshot {
             index: Some(snapshot_record.index.0),
             term: Some(snapshot_record.term.0),

@@ -20,7 +20,7 @@ use mainstay_types::{Index, MemberId, Term};
 
 use crate::error::{IoContext, WalError};
 use crate::name::list_segments;
-use crate::record::{BOOTSTRAP_TERM, SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
+use crate::record::{BOOTSTRAP_TERM, SnapshotRecord, WalMetadata, WalRecordContent, WalRecordKind};
 use crate::replacement::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
 use crate::replay::open_segments;
 use crate::resync::{RecordGap, ResyncPoint};
@@ -82,8 +82,7 @@ pub enum LogDbMismatch {
 
 /// The part of a log that follows a database's applied index. Earlier entries are not kept.
 #[derive(Debug)]
-// RENAME LogContinuation=RecoverableLog
-pub struct LogContinuation {
+pub struct RecoverableLog {
     db: DbPosition,
     metadata: Option<WalMetadata>,
     hard_state: HardState,
@@ -111,7 +110,7 @@ pub struct LogContinuation {
     is_resumed_recovery: bool,
 }
 
-impl LogContinuation {
+impl RecoverableLog {
     /// Reads the log in `wal_dir` and the `.snap` files in `snap_dir` without modifying them.
     /// The caller must ensure that no other process is writing to the log.
     ///
@@ -122,7 +121,7 @@ impl LogContinuation {
         wal_dir: &Path,
         snap_dir: &Path,
         db: DbPosition,
-    ) -> Result<LogContinuation, WalError> {
+    ) -> Result<RecoverableLog, WalError> {
         let segments =
             open_segments(disk, wal_dir, &list_segments(disk, wal_dir)?, OpenMode::Read)?;
         let head_crcs = segments.iter().map(read_head_crc).collect::<Result<Vec<_>, _>>()?;
@@ -130,7 +129,7 @@ impl LogContinuation {
         // which an interrupted recovery has left over from the old log.
         let first_segment = head_crcs.iter().rposition(|crc| *crc == Some(0)).unwrap_or(0);
 
-        let mut log = LogContinuation {
+        let mut log = RecoverableLog {
             db,
             metadata: None,
             hard_state: HardState::default(),
@@ -168,8 +167,7 @@ impl LogContinuation {
     /// # Errors
     /// Fails if the owner is unknown, the log cannot rebuild an empty database, or the two have
     /// different histories.
-    // RENAME check=check_matches_db
-    pub fn check(&self) -> Result<WalMetadata, LogDbMismatch> {
+    pub fn check_matches_db(&self) -> Result<WalMetadata, LogDbMismatch> {
         let metadata = self.metadata.ok_or(LogDbMismatch::UnknownOwner)?;
         if self.db.index == Index(0)
             && (self.may_be_restored_cluster || self.last_term() <= BOOTSTRAP_TERM)
@@ -189,8 +187,7 @@ impl LogContinuation {
     }
 
     /// Returns what is or may be lost, or `None` if the log is complete after the database.
-    // RENAME loss=lost_entries
-    pub fn loss(&self) -> Option<LostEntries> {
+    pub fn lost_entries(&self) -> Option<LostEntries> {
         let first_lost_index = self.last_index().next();
         let last_lost_index =
             Some(self.last_known_index).filter(|index| *index >= first_lost_index);
@@ -223,8 +220,7 @@ impl LogContinuation {
     }
 
     /// Returns the number of damaged records that were corrected using their checksums.
-    // RENAME corrected_records=corrected_record_count
-    pub fn corrected_records(&self) -> u64 {
+    pub fn corrected_record_count(&self) -> u64 {
         self.corrected_records
     }
 
@@ -233,14 +229,16 @@ impl LogContinuation {
     ///
     /// # Errors
     /// Fails under the same conditions as [`Self::check_matches_db`].
-    // RENAME new_log=build_replacement_log
-    pub fn new_log(&self, conf_state: ConfState) -> Result<ReplacementLog, LogDbMismatch> {
-        let metadata = self.check()?;
+    pub fn build_replacement_log(
+        &self,
+        conf_state: ConfState,
+    ) -> Result<ReplacementLog, LogDbMismatch> {
+        let metadata = self.check_matches_db()?;
         let snapshot_record = if self.db.index == Index(0) {
-            SnapshotMark::default()
+            SnapshotRecord::default()
         } else {
             let term = self.db_term();
-            SnapshotMark { index: self.db.index, term, conf_state: Some(conf_state) }
+            SnapshotRecord { index: self.db.index, term, conf_state: Some(conf_state) }
         };
 
         let mut hard_state = self.hard_state;
@@ -250,12 +248,7 @@ impl LogContinuation {
             hard_state.term = last_term;
             hard_state.vote = MemberId::NONE;
         }
-        Ok(ReplacementLog {
-            metadata,
-            mark: snapshot_record,
-            hard_state,
-            entries: self.entries.clone(),
-        })
+        Ok(ReplacementLog { metadata, snapshot_record, hard_state, entries: self.entries.clone() })
     }
 
     /// Replaces the log that was read with `new_log`, and keeps its segments as `NAME.wal.broken`.
@@ -275,7 +268,7 @@ impl LogContinuation {
         }
         let old_segments = new_log.write(disk, dir)?;
 
-        let lost_segment_count = usize::from(self.loss().is_some());
+        let lost_segment_count = usize::from(self.lost_entries().is_some());
         let (recovered_segments, lost_segments) =
             old_segments.split_at(old_segments.len().saturating_sub(lost_segment_count));
         set_segments_aside(disk, dir, recovered_segments, "broken")?;
@@ -325,7 +318,7 @@ impl LogContinuation {
         }
     }
 
-    fn add_snapshot(&mut self, snapshot_record: &SnapshotMark) {
+    fn add_snapshot(&mut self, snapshot_record: &SnapshotRecord) {
         self.last_known_index = self.last_known_index.max(snapshot_record.index);
         self.newest_snapshot_index = self.newest_snapshot_index.max(snapshot_record.index);
         self.may_be_restored_cluster |= snapshot_record.may_be_from_restore();
@@ -422,7 +415,7 @@ fn read_head_crc(segment: &Segment) -> Result<Option<u32>, WalError> {
 
 /// Adds the records of one segment to a [`RecoverableLog`].
 struct SegmentVisitor<'a> {
-    log: &'a mut LogContinuation,
+    log: &'a mut RecoverableLog,
     is_last: bool,
     next_head_crc: Option<u32>,
     /// Whether lost writes explain the damage at the current position.

@@ -10,7 +10,7 @@ use mainstay_raft::{Entry, HardState};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{SegmentName, list_segments};
-use crate::record::{RecordEncoder, SnapshotMark, WalMetadata};
+use crate::record::{RecordEncoder, SnapshotRecord, WalMetadata};
 use crate::wal::lock_file;
 
 /// Number of bytes preallocated after the last record. Without them, the segment would look as if
@@ -25,8 +25,7 @@ pub struct ReplacementLog {
     /// The owner of the log.
     pub metadata: WalMetadata,
     /// The snapshot after which the log starts. Its `.snap` file and database must be durable.
-    // RENAME mark=snapshot_record
-    pub mark: SnapshotMark,
+    pub snapshot_record: SnapshotRecord,
     /// The hard state, whose commit index is between the snapshot and the last entry.
     pub hard_state: HardState,
     /// The entries after the snapshot, without a gap.
@@ -53,7 +52,7 @@ impl ReplacementLog {
     ) -> Result<Vec<SegmentName>, WalError> {
         let old_segments = list_segments(disk, dir)?;
         let seq = old_segments.last().map_or(0, |newest| newest.seq.saturating_add(1));
-        let name = SegmentName { seq, first_index: self.mark.index };
+        let name = SegmentName { seq, first_index: self.snapshot_record.index };
 
         let temp_path = dir.join("anew.tmp");
         if disk.metadata(&temp_path).context("look at", &temp_path)?.is_some() {
@@ -79,9 +78,9 @@ impl ReplacementLog {
         let mut encoder = RecordEncoder::new(crc);
         encoder.encode_crc();
         encoder.encode_metadata(self.metadata);
-        encoder.encode_snapshot(&self.mark);
+        encoder.encode_snapshot(&self.snapshot_record);
         // A snapshot record is valid only once its index is committed, so add a hard state.
-        encoder.encode_state(&HardState { commit: self.mark.index, ..self.hard_state });
+        encoder.encode_state(&HardState { commit: self.snapshot_record.index, ..self.hard_state });
 
         let mut offset = 0;
         for entry in &self.entries {
@@ -93,7 +92,7 @@ impl ReplacementLog {
             encoder.encode_entry(entry);
         }
 
-        if !self.entries.is_empty() || self.hard_state.commit > self.mark.index {
+        if !self.entries.is_empty() || self.hard_state.commit > self.snapshot_record.index {
             encoder.encode_state(&self.hard_state);
         }
         file.write_at(offset, &encoder.buffer)?;

@@ -11,7 +11,7 @@ use mainstay_types::{Index, Term};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{SegmentName, check_segments_are_consecutive, list_segments, list_segments_from};
-use crate::record::{SnapshotMark, WalMetadata, WalRecordContent};
+use crate::record::{SnapshotRecord, WalMetadata, WalRecordContent};
 use crate::segment::{
     ReadCursor, RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_live_segment,
     read_segment, read_segment_head,
@@ -39,7 +39,7 @@ pub struct WalReplay {
 ///
 /// # Errors
 /// Fails if the log is damaged or incomplete, or has no record of the snapshot `start`.
-pub fn read(disk: &dyn Disk, dir: &Path, start: &SnapshotMark) -> Result<WalReplay, WalError> {
+pub fn read(disk: &dyn Disk, dir: &Path, start: &SnapshotRecord) -> Result<WalReplay, WalError> {
     let names = list_segments_from(disk, dir, start.index)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
     let mut builder = ReplayBuilder::new(start);
@@ -54,7 +54,7 @@ pub fn read(disk: &dyn Disk, dir: &Path, start: &SnapshotMark) -> Result<WalRepl
 ///
 /// # Errors
 /// Fails if the log is damaged or incomplete.
-pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapshotMark>, WalError> {
+pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapshotRecord>, WalError> {
     collect_snapshots(disk, dir, |segments, visitor| read_segments(segments, visitor).map(drop))
 }
 
@@ -67,7 +67,7 @@ pub fn scan_live(
     disk: &dyn Disk,
     dir: &Path,
     on_entry: &mut dyn FnMut(&Entry),
-) -> Result<Vec<SnapshotMark>, WalError> {
+) -> Result<Vec<SnapshotRecord>, WalError> {
     collect_snapshots(disk, dir, |segments, visitor| {
         let result = read_segments(segments, &mut |position: &RecordPosition<'_>, content| {
             if let WalRecordContent::Entry(entry) = &content {
@@ -96,7 +96,7 @@ fn collect_snapshots(
     disk: &dyn Disk,
     dir: &Path,
     scan_segments: impl FnOnce(&[Segment], &mut dyn RecordVisitor) -> Result<(), WalError>,
-) -> Result<Vec<SnapshotMark>, WalError> {
+) -> Result<Vec<SnapshotRecord>, WalError> {
     // Reading starts at the oldest segment, whatever its first index is.
     let names = list_segments(disk, dir)?;
     if names.is_empty() {
@@ -138,10 +138,10 @@ fn collect_snapshots(
 /// Returns the snapshot records that took effect, ordered by index. Each of `snapshot_records` is
 /// paired with the position of its segment in `names`.
 pub(crate) fn select_valid_snapshots(
-    mut snapshot_records: Vec<(SnapshotMark, Option<usize>)>,
+    mut snapshot_records: Vec<(SnapshotRecord, Option<usize>)>,
     names: &[SegmentName],
     commit: Index,
-) -> Vec<SnapshotMark> {
+) -> Vec<SnapshotRecord> {
     // The record must not precede the segment where a replay from the snapshot would start. If it
     // does, the snapshot never took effect, and the log later reached its index through ordinary
     // appends (sim seed 201794).
@@ -251,7 +251,7 @@ struct LeaderSnapshot {
 /// Builds a [`WalReplay`] from the records of a log.
 pub(crate) struct ReplayBuilder {
     /// The snapshot from which the replay starts.
-    start: SnapshotMark,
+    start: SnapshotRecord,
     has_start_record: bool,
     /// Set if a snapshot record has the index of `start` but a different term. The error is
     /// returned only if no record matches.
@@ -268,7 +268,7 @@ pub(crate) struct ReplayBuilder {
 }
 
 impl ReplayBuilder {
-    pub(crate) fn new(start: &SnapshotMark) -> ReplayBuilder {
+    pub(crate) fn new(start: &SnapshotRecord) -> ReplayBuilder {
         ReplayBuilder {
             start: start.clone(),
             has_start_record: false,
@@ -324,7 +324,7 @@ impl ReplayBuilder {
         self.hard_state = state;
     }
 
-    fn add_snapshot(&mut self, position: &RecordPosition<'_>, snapshot_record: &SnapshotMark) {
+    fn add_snapshot(&mut self, position: &RecordPosition<'_>, snapshot_record: &SnapshotRecord) {
         if snapshot_record.index == self.start.index && snapshot_record.term != self.start.term {
             let expected = format!("a snapshot of term {}", self.start.term);
             let actual =
@@ -381,7 +381,7 @@ impl ReplayBuilder {
 
     /// Returns how the log relates to `start` once `entry` has been appended.
     fn start_relation_after(&self, entry: &Entry) -> StartSnapshotRelation {
-        let SnapshotMark { index, term, .. } = self.start;
+        let SnapshotRecord { index, term, .. } = self.start;
         match entry.index.cmp(&index) {
             Ordering::Equal if entry.term == term => StartSnapshotRelation::Linked,
             Ordering::Less | Ordering::Equal => StartSnapshotRelation::Unlinked,
@@ -414,7 +414,7 @@ impl ReplayBuilder {
 
     pub(crate) fn finish(self, dir: &Path, end: &SegmentEnd) -> Result<WalReplay, WalError> {
         if !self.has_start_record {
-            let SnapshotMark { index, term, .. } = self.start;
+            let SnapshotRecord { index, term, .. } = self.start;
             let missing_error = WalError::SnapshotMissing { dir: dir.to_owned(), index, term };
             return Err(self.term_mismatch_error.unwrap_or(missing_error));
         }
@@ -452,7 +452,7 @@ pub(crate) struct OpenedLog {
 pub(crate) fn open(
     disk: &Arc<dyn Disk>,
     dir: &Path,
-    start: &SnapshotMark,
+    start: &SnapshotRecord,
     trim: &mut dyn FnMut(&mut Entry),
 ) -> Result<OpenedLog, WalError> {
     let names = list_segments_from(&**disk, dir, start.index)?;
@@ -478,8 +478,11 @@ pub(crate) fn open(
 /// replaced its uncommitted entries.
 ///
 /// The opposite mismatch is ignored, because etcd 3.4 does not update the term in the database.
-// RENAME has_replaced_entry=has_stale_entry_at_applied_index
-pub fn has_replaced_entry(entries: &[Entry], commit: Index, applied: (Index, Term)) -> bool {
+pub fn has_stale_entry_at_applied_index(
+    entries: &[Entry],
+    commit: Index,
+    applied: (Index, Term),
+) -> bool {
     let (index, term) = applied;
     index > commit && entries.iter().any(|entry| entry.index == index && entry.term < term)
 }

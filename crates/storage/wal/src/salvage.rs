@@ -27,7 +27,7 @@ use mainstay_types::{Index, Term};
 
 use crate::error::WalError;
 use crate::name::{SegmentName, check_segments_are_consecutive, list_segments};
-use crate::record::{SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
+use crate::record::{SnapshotRecord, WalMetadata, WalRecordContent, WalRecordKind};
 use crate::replacement::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
 use crate::replay::{open_segments, read_segments, select_valid_snapshots};
 use crate::resync::{RecordGap, ResyncPoint};
@@ -50,7 +50,7 @@ struct IntactLog {
     metadata: Option<WalMetadata>,
     hard_state: HardState,
     /// Snapshot records, with the path of their segment.
-    snapshot_records: Vec<(SnapshotMark, PathBuf)>,
+    snapshot_records: Vec<(SnapshotRecord, PathBuf)>,
     /// The errors, one for each damaged position.
     damage: Vec<WalError>,
     /// The consecutive entries that follow the last possibly lost entry.
@@ -96,8 +96,7 @@ impl SalvagedLog {
     ///
     /// # Errors
     /// Fails if the head of every segment is damaged, if the log is locked, or on an I/O error.
-    // RENAME open_without_end=open_with_lost_end
-    pub fn open_without_end(disk: &Arc<dyn Disk>, dir: &Path) -> Result<SalvagedLog, WalError> {
+    pub fn open_with_lost_end(disk: &Arc<dyn Disk>, dir: &Path) -> Result<SalvagedLog, WalError> {
         let (segments, mut intact_log) = open_all_segments(disk, dir)?;
         // Read up to the damage, or up to the end of the newest remaining segment.
         let damage = match read_segments(&segments, &mut intact_log) {
@@ -132,8 +131,7 @@ impl SalvagedLog {
     }
 
     /// Returns the committed snapshots that the log records, oldest first.
-    // RENAME snapshot_marks=snapshot_records
-    pub fn snapshot_marks(&self) -> Vec<SnapshotMark> {
+    pub fn snapshot_records(&self) -> Vec<SnapshotRecord> {
         self.intact_log
             .snapshot_records
             .iter()
@@ -142,8 +140,7 @@ impl SalvagedLog {
     }
 
     /// Returns the errors, one for each damaged position.
-    // RENAME damage=damage_errors
-    pub fn damage(&self) -> &[WalError] {
+    pub fn damage_errors(&self) -> &[WalError] {
         &self.intact_log.damage
     }
 
@@ -152,8 +149,7 @@ impl SalvagedLog {
     /// If intact entries follow the damage, the snapshot must cover the first of them. Comparing
     /// the terms then shows whether these entries continue the snapshot. Otherwise the snapshot
     /// must reach the last index of the log, which may come from a snapshot record.
-    // RENAME min_index=required_snapshot_index
-    pub fn min_index(&self) -> Index {
+    pub fn required_snapshot_index(&self) -> Index {
         self.intact_log.entries.first().map_or(self.last_index(), |entry| entry.index)
     }
 
@@ -179,18 +175,17 @@ impl SalvagedLog {
     ///
     /// # Errors
     /// Fails on an I/O error. The log can then be salvaged again.
-    // RENAME restart=restart_from_snapshot
-    pub fn restart(
+    pub fn restart_from_snapshot(
         self,
         disk: &Arc<dyn Disk>,
-        snapshot_record: &SnapshotMark,
+        snapshot_record: &SnapshotRecord,
         hard_state: HardState,
         entries: &[Entry],
     ) -> Result<(), WalError> {
         let metadata = self.metadata();
         let new_log = ReplacementLog {
             metadata,
-            mark: snapshot_record.clone(),
+            snapshot_record: snapshot_record.clone(),
             hard_state,
             entries: entries.to_vec(),
         };

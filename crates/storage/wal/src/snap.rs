@@ -15,7 +15,7 @@ use mainstay_types::{DataDir, Index, Term};
 use crate::convert;
 use crate::error::{IoContext, WalError};
 use crate::name::parse_padded_hex;
-use crate::record::SnapshotMark;
+use crate::record::SnapshotRecord;
 
 /// The name of a `.snap` file, ordered by age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -172,14 +172,14 @@ pub fn load(disk: &dyn Disk, dir: &Path, name: SnapName) -> Result<Snapshot, Wal
 pub fn load_newest(
     disk: &dyn Disk,
     dir: &Path,
-    snapshot_records: &[SnapshotMark],
+    snapshot_records: &[SnapshotRecord],
 ) -> Result<(Option<Snapshot>, Vec<BrokenSnapFile>), WalError> {
     let mut broken_files = Vec::new();
     let mut newest_snapshot = None;
     for name in list(disk, dir)?.into_iter().rev() {
         match load(disk, dir, name) {
             Ok(snapshot) => {
-                let matches_file = |snapshot_record: &SnapshotMark| {
+                let matches_file = |snapshot_record: &SnapshotRecord| {
                     (snapshot_record.index, snapshot_record.term) == (name.index, name.term)
                 };
                 if snapshot_records.iter().any(matches_file) {
@@ -208,8 +208,7 @@ pub fn load_newest(
 ///
 /// # Errors
 /// Fails on an I/O error.
-// RENAME restart_at=reset_to_snapshot
-pub fn restart_at(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<(), WalError> {
+pub fn reset_to_snapshot(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<(), WalError> {
     let name = SnapName { term: snapshot.term, index: snapshot.index };
     if snapshot.index > Index(0) && load(disk, dir, name).is_err() {
         save(disk, dir, snapshot)?;

@@ -13,7 +13,7 @@ use mainstay_types::limits::{DISK_HEADROOM_BYTES, WAL_SEGMENT_BYTES};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{self, SegmentName};
-use crate::record::{RecordEncoder, SnapshotMark, WalMetadata};
+use crate::record::{RecordEncoder, SnapshotRecord, WalMetadata};
 use crate::replay::{self, OpenedLog, WalReplay};
 use crate::segment::{Segment, SegmentEnd};
 
@@ -148,7 +148,7 @@ impl Wal {
         wal.prepare_next_segment()?;
         wal.encoder.encode_crc();
         wal.encoder.encode_metadata(metadata);
-        wal.encoder.encode_snapshot(&SnapshotMark::default());
+        wal.encoder.encode_snapshot(&SnapshotRecord::default());
         wal.begin_segment(SegmentName { seq: 0, first_index: Index(0) })?;
 
         // Reuse `0.tmp` for the next segment. That is also the first name used after a restart, so
@@ -167,7 +167,7 @@ impl Wal {
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        start: &SnapshotMark,
+        start: &SnapshotRecord,
     ) -> Result<(Wal, WalReplay), WalError> {
         Wal::open_with(disk, dir, start, WalOptions::default())
     }
@@ -179,10 +179,10 @@ impl Wal {
     pub fn open_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        start: &SnapshotMark,
+        start: &SnapshotRecord,
         options: WalOptions,
     ) -> Result<(Wal, WalReplay), WalError> {
-        Wal::open_trimming(disk, dir, start, options, &mut |_| {})
+        Wal::open_and_trim_entries(disk, dir, start, options, &mut |_| {})
     }
 
     /// Like [`Wal::open_with`], but passes each entry after `start` to `trim` as it is read.
@@ -190,11 +190,10 @@ impl Wal {
     ///
     /// # Errors
     /// Fails under the same conditions as [`Wal::open`].
-    // RENAME open_trimming=open_and_trim_entries
-    pub fn open_trimming(
+    pub fn open_and_trim_entries(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        start: &SnapshotMark,
+        start: &SnapshotRecord,
         options: WalOptions,
         trim: &mut dyn FnMut(&mut Entry),
     ) -> Result<(Wal, WalReplay), WalError> {
@@ -331,7 +330,7 @@ impl Wal {
     /// # Errors
     /// Returns [`WalError::Invalid`] if the record lacks its configuration. Otherwise fails like
     /// [`Wal::save`].
-    pub fn save_snapshot(&mut self, snapshot_record: &SnapshotMark) -> Result<(), WalError> {
+    pub fn save_snapshot(&mut self, snapshot_record: &SnapshotRecord) -> Result<(), WalError> {
         self.check_not_stopped()?;
         if snapshot_record.index.0 > 0 && snapshot_record.conf_state.is_none() {
             let reason =
@@ -362,7 +361,7 @@ impl Wal {
     /// Fails under the same conditions as [`Wal::save_snapshot`].
     pub fn save_received_snapshot(
         &mut self,
-        snapshot_record: &SnapshotMark,
+        snapshot_record: &SnapshotRecord,
         state: Option<HardState>,
     ) -> Result<(), WalError> {
         // Continue if the disk is full, so that both records are queued for the retry. Each still
@@ -381,8 +380,7 @@ impl Wal {
     ///
     /// # Errors
     /// Currently never fails.
-    // RENAME release_to=release_segments_before
-    pub fn release_to(&mut self, index: Index) -> Result<(), WalError> {
+    pub fn release_segments_before(&mut self, index: Index) -> Result<(), WalError> {
         while self.segments.get(1).is_some_and(|next| next.name.first_index < index) {
             self.segments.pop_front();
         }
@@ -479,8 +477,7 @@ impl Wal {
     /// Whether the last segment ends exactly at its last record. A segment is truncated there when
     /// the next one is created, so the next segment may have been lost. This is not certain: a full
     /// disk, or a crash while switching segments, has the same effect.
-    // RENAME may_lack_end=may_be_missing_last_segment
-    pub fn may_lack_end(&self) -> bool {
+    pub fn may_be_missing_last_segment(&self) -> bool {
         self.offset == self.allocated_bytes
     }
 

@@ -179,7 +179,7 @@ async fn check_secure_endpoint(endpoint: &str, ca_file: Option<&OsStr>) -> anyho
         Some(path) => {
             let ca_file = Some(PathBuf::from(path));
             let options = mainstay_client::ClientOptions { ca_file, ..Default::default() };
-            mainstay_client::probe(endpoint, &options).await
+            mainstay_client::probe_endpoint(endpoint, &options).await
         }
     };
     dial_result.map_err(|error| anyhow!("{endpoint:?} failed to dial ({error})"))

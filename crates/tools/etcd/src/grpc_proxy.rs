@@ -12,7 +12,7 @@ use anyhow::{anyhow, bail};
 use mainstay_cli::etcd::GrpcProxyArgs;
 use mainstay_client::ClientOptions;
 use mainstay_config::{InvalidConfig, select_tls12_suites};
-use mainstay_connections::KeepaliveConfig;
+use mainstay_connections::Http2Keepalive;
 use mainstay_env_os::StopSignals;
 use mainstay_grpc_proxy::{
     GrpcProxy, GrpcProxyListener, GrpcProxySettings, ProxyConnectionSettings, ProxyRegistrySettings,
@@ -127,7 +127,7 @@ async fn serve_until_signal(args: &GrpcProxyArgs) -> anyhow::Result<i32> {
     let endpoints_json = json_strings(&settings.endpoints);
     let proxy = GrpcProxy::start(settings, Arc::clone(&crate::memory::BUDGET))?;
 
-    let keepalive = KeepaliveConfig {
+    let keepalive = Http2Keepalive {
         interval: Some(args.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),
         timeout: keepalive_timeout(args.grpc_keepalive_timeout),
         min_time: args.grpc_keepalive_min_time,
@@ -269,7 +269,7 @@ async fn build_proxy_settings(
         send_bytes_max: to_byte_limit(args.max_send_bytes).unwrap_or(defaults.send_bytes_max),
         receive_bytes_max: to_byte_limit(args.max_recv_bytes).unwrap_or(defaults.receive_bytes_max),
         ca_file: non_empty_path(&args.cacert),
-        identity,
+        cert_and_key_files: identity,
         skip_verify: args.insecure_skip_tls_verify,
         uses_proxy_variables: true,
         ..defaults.clone()
@@ -278,7 +278,7 @@ async fn build_proxy_settings(
     let health_check_dial_options = ClientOptions {
         wants_tls: listener_tls.is_some(),
         ca_file: listener_tls.and_then(|tls| tls.trusted_ca_file.clone()),
-        identity: listener_tls.map(|tls| (tls.cert_file.clone(), tls.key_file.clone())),
+        cert_and_key_files: listener_tls.map(|tls| (tls.cert_file.clone(), tls.key_file.clone())),
         // A self-signed certificate cannot be verified against a CA.
         skip_verify: non_empty_path(&args.cert_file).is_none() && listener_tls.is_some(),
         ..defaults
@@ -292,7 +292,7 @@ async fn build_proxy_settings(
     let sync_interval = args.endpoints_auto_sync_interval;
     Ok(GrpcProxySettings {
         endpoints,
-        upstream: member_dial_options,
+        backend_options: member_dial_options,
         keepalive_pings: (!keepalive_time.is_zero()).then_some(args.permit_without_stream),
         sync_interval: Some(sync_interval).filter(|interval| !interval.is_zero()),
         advertise_client_url: args.advertise_client_url.to_owned(),

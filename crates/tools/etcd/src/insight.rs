@@ -72,7 +72,7 @@ impl InsightThread {
 }
 
 fn history_path(handle: &MemberHandle) -> PathBuf {
-    handle.options().layout().insight()
+    handle.options().layout().insight_file()
 }
 
 /// Loads the history saved by the previous process.

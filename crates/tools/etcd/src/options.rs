@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_bootstrap::{InitialCluster, tls_settings};
 use mainstay_client_api::{FeatureGateStatus, HttpAccessPolicy, ServerConfig};
 use mainstay_config::{AutoCompactionConfig, Config, FeatureGate, Url};
-use mainstay_connections::KeepaliveConfig;
+use mainstay_connections::Http2Keepalive;
 use mainstay_events::EventSink;
 use mainstay_logging::json_strings;
 use mainstay_member_runtime::{Bootstrap, RuntimeOptions};
@@ -127,7 +127,7 @@ pub(crate) fn server_config(config: &Config, cert_expiry: &Arc<TlsExpiryTracker>
         expiry: Arc::clone(cert_expiry),
         max_concurrent_streams: config.max_concurrent_streams,
         reuse_port: config.system.reuse_port,
-        keepalive: KeepaliveConfig { interval, timeout, min_time },
+        keepalive: Http2Keepalive { interval, timeout, min_time },
         enable_pprof: config.enable_pprof,
         access: HttpAccessPolicy {
             hosts: config.host_whitelist.clone(),

@@ -163,14 +163,14 @@ impl Session {
             receive_bytes_max: limit_or_default(flags.max_recv_bytes, defaults.receive_bytes_max),
             wants_tls: !flags.insecure_transport,
             ca_file: flags.cacert.clone(),
-            identity: flags.cert.clone().zip(flags.key.clone()),
+            cert_and_key_files: flags.cert.clone().zip(flags.key.clone()),
             skip_verify: flags.insecure_skip_tls_verify,
             // A forged DNS reply could name any host, so the certificate must be valid for the
             // domain itself.
             server_name: Some(&flags.discovery_srv)
                 .filter(|domain| !domain.is_empty() && !flags.insecure_discovery)
                 .cloned(),
-            login: self.credentials.clone(),
+            credentials: self.credentials.clone(),
             uses_proxy_variables: true,
             ..Default::default()
         };

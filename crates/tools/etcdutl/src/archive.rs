@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use mainstay_archive::{
-    Timeline, VerificationScope, choose_unused_revision, format_time, is_superseded,
+    Timeline, VerificationScope, choose_unused_revision, format_time, is_timeline_superseded,
 };
 use mainstay_cli::archive::{
     ArchiveCommand, ArchiveExportArgs, ArchiveGetArgs, ArchivePromoteArgs, ArchivePruneArgs,
@@ -87,7 +87,7 @@ fn export_snapshot(
     }
 
     let position = replay.checkpoint();
-    let has_alarms = !replay.machine().alarms().list(0).is_empty();
+    let has_alarms = !replay.state_machine().alarms().list(0).is_empty();
     let max_revision = reader
         .timelines
         .iter()
@@ -232,7 +232,7 @@ fn prune_timeline(args: &ArchivePruneArgs, context: &mut EtcdutlContext<'_>) -> 
     let objects = archive.objects(number)?;
     ensure!(!objects.is_empty(), "the archive has no timeline {number}");
     ensure!(
-        args.force || !args.apply || is_superseded(&archive, number)?,
+        args.force || !args.apply || is_timeline_superseded(&archive, number)?,
         "timeline {number} is the last one written to, or was written to recently, and a \
          cluster may still need it. It may be the only copy of that cluster's data: save it with \
          `archive export --timeline {number} --latest FILE`, then pass --force"

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mainstay_raft::{ConfChangeKind, ConfChangeV2, ConfState, Entry};
 use mainstay_types::MemberId;
-use mainstay_wal::{SnapshotMark, snap};
+use mainstay_wal::{SnapshotRecord, snap};
 
 use crate::data_dir::{DataDir, to_failure};
 use crate::repair::DbState;
@@ -27,7 +27,7 @@ impl RaftConfiguration {
         context: &EtcdutlContext<'_>,
         dir: &DataDir,
         db: &DbState,
-        snapshot_record: &SnapshotMark,
+        snapshot_record: &SnapshotRecord,
         entries: &[Entry],
     ) -> Result<RaftConfiguration, EtcdutlFailure> {
         let index = db.applied_index.max(snapshot_record.index.0);
@@ -56,7 +56,7 @@ impl RaftConfiguration {
     fn at_snapshot(
         context: &EtcdutlContext<'_>,
         dir: &DataDir,
-        snapshot_record: &SnapshotMark,
+        snapshot_record: &SnapshotRecord,
     ) -> Result<RaftConfiguration, EtcdutlFailure> {
         let conf_state = match &snapshot_record.conf_state {
             Some(conf_state) => conf_state.clone(),

@@ -14,7 +14,7 @@ use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, File, LockKind, OpenMode};
 pub(crate) use mainstay_types::DataDir;
-use mainstay_wal::{SnapshotMark, valid_snapshots};
+use mainstay_wal::{SnapshotRecord, valid_snapshots};
 
 use crate::{EtcdutlContext, EtcdutlFailure};
 
@@ -32,7 +32,7 @@ pub(crate) fn is_db_older_than_log(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
     applied_index: u64,
-    snapshot_record: &SnapshotMark,
+    snapshot_record: &SnapshotRecord,
 ) -> bool {
     applied_index < snapshot_record.index.0
         && matches!(context.disk.metadata(&dir.received_db(snapshot_record.index)), Ok(None))
@@ -42,7 +42,7 @@ pub(crate) fn is_db_older_than_log(
 pub(crate) fn read_newest_snapshot_record(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
-) -> Result<SnapshotMark, EtcdutlFailure> {
+) -> Result<SnapshotRecord, EtcdutlFailure> {
     let snapshot_records = valid_snapshots(&*context.disk, &dir.wal).map_err(to_failure)?;
     Ok(snapshot_records.into_iter().max_by_key(|record| record.index).unwrap_or_default())
 }
@@ -307,7 +307,7 @@ pub(crate) fn check_damage_marker(
 
 /// Returns the path of the page checksum file for a member's database.
 fn checksum_path(db: &Path) -> PathBuf {
-    DataDir::from_db(db).checksums()
+    DataDir::from_db(db).page_checksums_file()
 }
 
 /// Removes the page checksums before a database is replaced. Transaction IDs start over in a

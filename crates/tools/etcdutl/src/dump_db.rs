@@ -241,8 +241,8 @@ fn scan_leaf(context: &mut EtcdutlContext<'_>, page_id: u64, node: &RawPage, sta
             // A small bucket is stored inline, in the page that holds its name.
             if let Some(BucketValue::Inline { page, .. }) = row.bucket()
                 && row.key == Bucket::Key.name()
-                && let Some(inline_node) =
-                    RawPage::inline(page).filter(|inline_node| inline_node.layout_error().is_none())
+                && let Some(inline_node) = RawPage::parse_inline(page)
+                    .filter(|inline_node| inline_node.layout_error().is_none())
             {
                 scan_leaf(context, page_id, &inline_node, start_revision);
             }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use mainstay_cli::etcdutl::RecoverArgs;
 use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, MemberId};
-use mainstay_wal::SnapshotMark;
+use mainstay_wal::SnapshotRecord;
 
 use crate::configuration::RaftConfiguration;
 use crate::data_dir::{
@@ -38,7 +38,7 @@ struct Survivor {
     cluster: ClusterId,
     hard_state: HardState,
     /// The newest snapshot record in the log. `entries` follow it.
-    snapshot_record: SnapshotMark,
+    snapshot_record: SnapshotRecord,
     entries: Vec<Entry>,
     configuration: RaftConfiguration,
     applied_index: u64,

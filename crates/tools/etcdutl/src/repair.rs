@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use mainstay_cli::etcdutl;
 use mainstay_types::Version;
 use mainstay_wal::snap::SnapName;
-use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
+use mainstay_wal::{SnapshotRecord, WalError, snap, valid_snapshots};
 
 use crate::data_dir::{
     DataDir, is_db_older_than_log, lock_db, lock_wal, reject_arguments, to_failure,
@@ -114,7 +114,7 @@ impl RepairStep {
             }
             RepairStep::RestartLog(restart) => format!(
                 "start a new log after index {}, which the database has applied, with {} entries",
-                restart.log.mark.index,
+                restart.log.snapshot_record.index,
                 restart.log.entries.len()
             ),
         }
@@ -304,12 +304,12 @@ fn check_log(
     let needs_snap_file = db.is_none_or(|db| {
         db.storage_version.is_none_or(|version| version < SNAP_FILES_OPTIONAL_SINCE)
     });
-    let is_covered_by_db = |record: &SnapshotMark| {
+    let is_covered_by_db = |record: &SnapshotRecord| {
         !needs_snap_file
             && snapshot_records.last() == Some(record)
             && record.index.0 <= applied_index
     };
-    let is_valid_start = |record: &&SnapshotMark| {
+    let is_valid_start = |record: &&SnapshotRecord| {
         record.index.0 == 0
             || has_intact_snap_file(record.index, record.term)
             || is_covered_by_db(record)
@@ -354,7 +354,7 @@ fn needs_log_restart(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
-    snapshot_records: &[SnapshotMark],
+    snapshot_records: &[SnapshotRecord],
     plan: &mut RepairPlan,
 ) -> Result<bool, EtcdutlFailure> {
     let applied_index = db.applied_index;
@@ -385,7 +385,7 @@ fn needs_log_restart(
     // a rollback, or if this is the only member.
     let needs_loss_check = is_rolled_back || db.membership.members().len() == 1;
     let is_incomplete =
-        needs_loss_check && wal::read_recoverable_log(context, dir, db)?.loss().is_some();
+        needs_loss_check && wal::read_recoverable_log(context, dir, db)?.lost_entries().is_some();
     if is_incomplete {
         plan.add_damage(dir.wal.clone(), None, "the log looks incomplete".to_owned());
     }

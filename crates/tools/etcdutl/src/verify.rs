@@ -6,7 +6,7 @@ use mainstay_cli::etcdutl::DataDirArgs;
 use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_raft::HardState;
 use mainstay_types::Index;
-use mainstay_wal::{SnapshotMark, snap};
+use mainstay_wal::{SnapshotRecord, snap};
 
 use crate::data_dir::{
     DataDir, lock_db, open_member_db, read_newest_snapshot_record, reject_arguments, to_failure,
@@ -88,7 +88,7 @@ fn check_db_against_log(
     context: &mut EtcdutlContext<'_>,
     reader: &BoltReader,
     hard_state: &HardState,
-    snapshot_record: &SnapshotMark,
+    snapshot_record: &SnapshotRecord,
     last_index: Index,
 ) -> Result<(), EtcdutlFailure> {
     let (index, term) = read_applied_position(reader)?;

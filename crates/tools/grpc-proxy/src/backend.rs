@@ -542,7 +542,7 @@ async fn connect(
 }
 
 fn request_uri(dialer: &Dialer, path: &str) -> Result<Uri, http::Error> {
-    let (scheme, authority) = dialer.origin();
+    let (scheme, authority) = dialer.scheme_and_authority();
     Uri::builder().scheme(scheme).authority(authority).path_and_query(path).build()
 }
 

@@ -53,8 +53,7 @@ pub struct GrpcProxySettings {
     /// `--endpoints`: the client URLs of the cluster's members.
     pub endpoints: Vec<String>,
     /// Connection options and message limits for the members.
-    // RENAME upstream=backend_options
-    pub upstream: ClientOptions,
+    pub backend_options: ClientOptions,
     /// `None` disables keepalive pings to members; `Some(true)` pings idle connections too
     /// (`--dial-keepalive-time`, `--permit-without-stream`).
     pub keepalive_pings: Option<bool>,
@@ -102,7 +101,7 @@ impl GrpcProxy {
     ) -> Result<Rc<GrpcProxy>, ConnectError> {
         let GrpcProxySettings {
             endpoints,
-            upstream: backend_options,
+            backend_options,
             keepalive_pings,
             health_check_options,
             logs_calls,

@@ -13,7 +13,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
-    AdmissionControl, ConnectionAdmission, DetectedProtocol, Http1Connection, KeepaliveConfig,
+    AdmissionControl, ConnectionAdmission, DetectedProtocol, Http1Connection, Http2Keepalive,
     OpenRequest, RewindStream, TrackedResponse, configure_http2_limits, drain_body, serve_http1,
 };
 use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
@@ -48,7 +48,7 @@ pub struct GrpcProxyListener {
 #[derive(Clone, Copy, Debug)]
 pub struct ProxyConnectionSettings {
     /// `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
-    pub keepalive: KeepaliveConfig,
+    pub keepalive: Http2Keepalive,
     /// `--max-concurrent-streams`, per connection.
     pub max_concurrent_streams: u32,
 }

@@ -120,7 +120,7 @@ fn handle_txn(
     outcome: &mut OutcomeHasher,
 ) -> anyhow::Result<Vec<u8>> {
     let request: pb::TxnRequest = decode_request(bytes)?;
-    outcome.add_size(quota::txn_cost(&request) as usize);
+    outcome.add_size(quota::txn_cost_bytes(&request) as usize);
     check::validate_txn(&request, TXN_OPS_DEFAULT)?;
 
     if classify::is_read_only(&request) {

@@ -13,7 +13,7 @@ use mainstay_proto::{Message as _, raftpb, snappb};
 use mainstay_raft::{ConfState, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
 use mainstay_wal::snap::{list, load, load_newest, save};
-use mainstay_wal::{SnapshotMark, convert};
+use mainstay_wal::{SnapshotRecord, convert};
 
 use crate::FuzzTarget;
 use crate::outcome::OutcomeHasher;
@@ -100,7 +100,7 @@ fn check_snap_file(bytes: &[u8], term: u64, index: u64, outcome: &mut OutcomeHas
     }
 
     let make_mark =
-        |term, index| SnapshotMark { index: Index(index), term: Term(term), conf_state: None };
+        |term, index| SnapshotRecord { index: Index(index), term: Term(term), conf_state: None };
     let marks = [make_mark(1, 1), make_mark(term, index)];
     let (newest_snapshot, damaged_files) =
         load_newest(&disk, dir, &marks).expect("the disk has no faults");

@@ -10,7 +10,9 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use bytes::Bytes;
 use mainstay_client_api::fuzz_targets;
-use mainstay_credentials::{JwtProvider, SimpleTokens, TokenKind, token_fingerprint, token_index};
+use mainstay_credentials::{
+    JwtProvider, SimpleTokens, TokenKind, parse_token_log_index, token_fingerprint,
+};
 use mainstay_proto::{Message as _, descriptors, etcdserverpb as pb};
 use mainstay_types::base64;
 use serde_json::Value;
@@ -144,7 +146,7 @@ fn check_token(token: &str, outcome: &mut OutcomeHasher) {
     let issuers = token_issuers();
     let user = issuers.simple_tokens.authenticate(token, NOW);
     assert_eq!(user.is_some(), token == SIMPLE_TOKEN, "{token:?}");
-    outcome.add(token_index(token).map_or(0, |index| 1 + u64::from(index > 17)));
+    outcome.add(parse_token_log_index(token).map_or(0, |index| 1 + u64::from(index > 17)));
     assert!(
         !token_fingerprint(token).contains(token) || token.len() < 6,
         "the fingerprint reveals {token:?}"

@@ -11,7 +11,7 @@ use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
-use mainstay_wal::{SnapshotMark, Wal, WalError, WalMetadata, WalOptions, read, valid_snapshots};
+use mainstay_wal::{SnapshotRecord, Wal, WalError, WalMetadata, WalOptions, read, valid_snapshots};
 
 use crate::FuzzTarget;
 use crate::input::{InputReader, write_length_prefixed};
@@ -46,7 +46,7 @@ fn disk_with_wal(entry_count: u64, data: &[u8]) -> SimDisk {
         wal.save(Some(&state), &[entry(index, data)], true).expect("the disk has no faults");
         if index == 3 {
             let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
-            let mark = SnapshotMark { index: Index(2), term: Term(2), conf_state };
+            let mark = SnapshotRecord { index: Index(2), term: Term(2), conf_state };
             wal.save_snapshot(&mark).expect("the disk has no faults");
         }
     }
@@ -163,7 +163,7 @@ fn run_input(input: &[u8]) -> u64 {
 
     let mut outcome = OutcomeHasher::default();
     let marks = valid_snapshots(&disk, dir);
-    let mut start_marks = vec![SnapshotMark::default()];
+    let mut start_marks = vec![SnapshotRecord::default()];
     match marks {
         Ok(marks) => start_marks.extend(marks.into_iter().take(2)),
         Err(error) => outcome.add_text(&error.to_string()),
@@ -181,7 +181,7 @@ fn run_input(input: &[u8]) -> u64 {
 /// Checks that reading and opening the WAL at `start_mark` agree, that a failed open leaves the
 /// files unchanged, and that an opened WAL can be appended to and reopened. Returns the number of
 /// entries.
-fn check_read_and_reopen(disk: &SimDisk, start_mark: &SnapshotMark) -> Result<usize, WalError> {
+fn check_read_and_reopen(disk: &SimDisk, start_mark: &SnapshotRecord) -> Result<usize, WalError> {
     let disk = disk.copy();
     let dir = Path::new(WAL_DIR);
     let read_result = read(&disk, dir, start_mark);

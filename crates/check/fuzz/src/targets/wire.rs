@@ -4,7 +4,7 @@
 //! result.
 
 use mainstay_client_api::fuzz_targets;
-use mainstay_connections::filter_http2;
+use mainstay_connections::fuzz_http2_filters;
 
 use crate::FuzzTarget;
 use crate::outcome::OutcomeHasher;
@@ -71,8 +71,8 @@ fn run_input(input: &[u8]) -> u64 {
     outcome.add(u64::from(mode.min(1)));
 
     if mode == MODE_HTTP2 {
-        let unchunked_output = filter_http2(bytes, total_len);
-        let chunked_output = filter_http2(bytes, chunk_len);
+        let unchunked_output = fuzz_http2_filters(bytes, total_len);
+        let chunked_output = fuzz_http2_filters(bytes, chunk_len);
         assert_eq!(unchunked_output, chunked_output, "the chunk size changed the result");
         outcome.add_size(unchunked_output.len().abs_diff(bytes.len()));
     } else {

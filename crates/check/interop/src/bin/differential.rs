@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     let implementations = ImplementationPair::MAINSTAY_AND_UPSTREAM;
     let shrink_time = Duration::from_secs(shrink);
     let plan = DifferentialPlan {
-        pairing: implementations,
+        implementations,
         seed,
         ops,
         ops_per_episode: episode,

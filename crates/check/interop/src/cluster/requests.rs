@@ -64,7 +64,7 @@ impl ProcessCluster {
         F: Future<Output = Result<T, tonic::Status>>,
     {
         let options =
-            ClientOptions { login: self.login.clone(), ..crate::long_timeouts::options() };
+            ClientOptions { credentials: self.login.clone(), ..crate::long_timeouts::options() };
         self.runtime.block_on(query(self.nodes[member].endpoint(), options, send_request))
     }
 

@@ -116,7 +116,7 @@ impl MemberConnection {
             .map(|op| {
                 tokio::spawn(send_with_timeout(
                     self.stubs.clone(),
-                    op.resolve_revisions(current_revision).for_kind(self.kind),
+                    op.resolve_revisions(current_revision).for_implementation(self.kind),
                 ))
             })
             .collect();
@@ -141,7 +141,7 @@ impl MemberConnection {
             WatchDeliveries::new()
         };
 
-        let resolved_op = op.resolve_revisions(current_revision).for_kind(self.kind);
+        let resolved_op = op.resolve_revisions(current_revision).for_implementation(self.kind);
         let mut reply = match resolved_op {
             DifferentialOp::Watch(stream, request) => self.create_watcher(stream, request).await,
             DifferentialOp::WatchNegativeRevision(request) => {
@@ -163,7 +163,7 @@ impl MemberConnection {
             stateless_op => send_with_timeout(self.stubs.clone(), stateless_op).await,
         };
 
-        for single_reply in reply.parts_mut() {
+        for single_reply in reply.individual_replies_mut() {
             if let Some(header) = single_reply.header_mut() {
                 self.revision = self.revision.max(header.revision);
             }

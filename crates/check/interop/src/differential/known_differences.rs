@@ -165,7 +165,12 @@ fn zip_replies<'a>(
     mainstay: &'a mut OpOutcome,
     upstream: &'a mut OpOutcome,
 ) -> Vec<(&'a mut OpReply, &'a mut OpReply)> {
-    mainstay.reply.parts_mut().into_iter().zip(upstream.reply.parts_mut()).collect()
+    mainstay
+        .reply
+        .individual_replies_mut()
+        .into_iter()
+        .zip(upstream.reply.individual_replies_mut())
+        .collect()
 }
 
 fn clear_if_both_set<T: PartialEq + Default>(left: &mut T, right: &mut T) {

@@ -108,8 +108,7 @@ impl DifferentialOp {
     /// Returns the operation as it is sent to a member of this `kind`. Upstream gets no unknown
     /// sort options; see `unknown-sort-option` in [`super::known_differences`].
     #[must_use]
-    // RENAME for_kind=for_implementation
-    pub(crate) fn for_kind(&self, kind: EtcdKind) -> DifferentialOp {
+    pub(crate) fn for_implementation(&self, kind: EtcdKind) -> DifferentialOp {
         let mut op = self.clone();
         if kind == EtcdKind::Upstream {
             match &mut op {
@@ -123,7 +122,7 @@ impl DifferentialOp {
 
     /// Returns whether the operation has an unknown sort order or target.
     pub(crate) fn has_unknown_sort(&self) -> bool {
-        self.for_kind(EtcdKind::Upstream) != *self
+        self.for_implementation(EtcdKind::Upstream) != *self
     }
 
     /// Returns whether the operation is a read, whose order among other reads does not matter.

@@ -93,8 +93,7 @@ impl OpReply {
     }
 
     /// Returns the individual replies in an [`OpReply::Multiple`], or else just this reply.
-    // RENAME parts_mut=individual_replies_mut
-    pub(crate) fn parts_mut(&mut self) -> Vec<&mut OpReply> {
+    pub(crate) fn individual_replies_mut(&mut self) -> Vec<&mut OpReply> {
         match self {
             OpReply::Multiple(replies) => replies.iter_mut().collect(),
             reply => vec![reply],

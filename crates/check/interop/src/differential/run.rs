@@ -16,8 +16,7 @@ const PRINTED_OPS_MAX: usize = 40;
 #[derive(Clone, Copy, Debug)]
 pub struct DifferentialPlan {
     /// Implementations to compare.
-    // RENAME pairing=implementations
-    pub pairing: ImplementationPair,
+    pub implementations: ImplementationPair,
     /// Seed of the first episode. Each later episode uses the next number.
     pub seed: u64,
     /// Total number of operations.
@@ -69,7 +68,7 @@ impl fmt::Display for DifferentialReport {
 /// Panics if a member does not start.
 pub fn run(plan: DifferentialPlan, report_progress: fn(&str)) -> Option<DifferentialReport> {
     // Start a throwaway pair first, so that a missing binary is reported only once.
-    drop(MemberPair::start(plan.pairing)?);
+    drop(MemberPair::start(plan.implementations)?);
 
     let start = Instant::now();
     let episode_count = plan.ops.div_ceil(plan.ops_per_episode);
@@ -137,14 +136,14 @@ fn run_episode(
         OpGenerator::new(seed).take(usize::try_from(op_count).expect("an episode fits in memory"));
 
     runtime.block_on(async {
-        let pair = MemberPair::start(plan.pairing).context("upstream etcd is missing")?;
+        let pair = MemberPair::start(plan.implementations).context("upstream etcd is missing")?;
         let result = pair.run(&ops).await.map_err(|error| anyhow!("seed {seed}: {error}"))?;
         let Some(difference) = result.difference else { return Ok(result.stats) };
         drop(pair);
 
         let mut description = format!("seed {seed}: DIFFERENCE at {difference}");
         let failing_ops = &ops[..ops.len().min(difference.op_index + 1)];
-        match shrink(plan.pairing, failing_ops, plan.shrink_time).await {
+        match shrink(plan.implementations, failing_ops, plan.shrink_time).await {
             Ok(Some((minimal_ops, difference))) => {
                 let _ = writeln!(description, "shrunk to {} operations:", minimal_ops.len());
                 for op in minimal_ops.iter().take(PRINTED_OPS_MAX) {

@@ -12,8 +12,7 @@ use pb::request_op::Request;
 
 /// The value and metadata of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Row=KeyState
-pub(crate) struct Row {
+pub(crate) struct KeyState {
     pub(crate) value: Bytes,
     pub(crate) create_revision: i64,
     pub(crate) mod_revision: i64,
@@ -21,9 +20,9 @@ pub(crate) struct Row {
     pub(crate) lease: i64,
 }
 
-impl Row {
-    pub(crate) fn from_key_value(kv: &mvccpb::KeyValue) -> Row {
-        Row {
+impl KeyState {
+    pub(crate) fn from_key_value(kv: &mvccpb::KeyValue) -> KeyState {
+        KeyState {
             value: kv.value.clone(),
             create_revision: kv.create_revision,
             mod_revision: kv.mod_revision,
@@ -38,7 +37,7 @@ impl Row {
 pub(crate) struct KeyChange {
     pub(crate) key: Bytes,
     /// The new state of the key, or `None` if it was deleted.
-    pub(crate) row: Option<Row>,
+    pub(crate) row: Option<KeyState>,
 }
 
 /// A request that a writer can send. `Grant` and `Revoke` hold a lease ID.
@@ -54,7 +53,7 @@ pub(crate) enum WriterOp {
 /// The keys and leases that one writer expects to exist.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct WriterState {
-    pub(crate) rows: BTreeMap<Bytes, Row>,
+    pub(crate) rows: BTreeMap<Bytes, KeyState>,
     pub(crate) leases: Vec<i64>,
 }
 
@@ -75,7 +74,7 @@ impl WriterState {
 
     fn apply_put(&mut self, put: &pb::PutRequest, revision: i64, changes: &mut Vec<KeyChange>) {
         let previous_row = self.rows.get(&put.key);
-        let row = Row {
+        let row = KeyState {
             value: put.value.clone(),
             create_revision: previous_row.map_or(revision, |row| row.create_revision),
             mod_revision: revision,
@@ -122,7 +121,7 @@ impl WriterState {
     fn apply_revoke(&mut self, lease_id: i64, changes: &mut Vec<KeyChange>) {
         self.leases.retain(|lease| *lease != lease_id);
 
-        let is_attached = |row: &Row| row.lease == lease_id;
+        let is_attached = |row: &KeyState| row.lease == lease_id;
         let deleted_keys: Vec<Bytes> = self
             .rows
             .iter()

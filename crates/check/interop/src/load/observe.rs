@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::LOAD_KEY_PREFIX;
-use super::model::{KeyChange, Row};
+use super::model::{KeyChange, KeyState};
 
 /// Key changes, grouped by revision.
 pub(crate) type ChangeHistory = BTreeMap<i64, Vec<KeyChange>>;
@@ -25,7 +25,7 @@ pub(crate) type ChangeHistory = BTreeMap<i64, Vec<KeyChange>>;
 pub(crate) struct PrefixRead {
     pub(crate) revision: i64,
     pub(crate) prefix: String,
-    pub(crate) rows: Vec<(Bytes, Row)>,
+    pub(crate) rows: Vec<(Bytes, KeyState)>,
 }
 
 /// What the watcher and the reader saw during one run.
@@ -62,8 +62,7 @@ async fn open_watch(
 }
 
 /// Appends the events of `response` to `history`. Fails if the watch was canceled.
-// RENAME add_response=append_watch_events
-pub(crate) fn add_response(
+pub(crate) fn append_watch_events(
     history: &mut ChangeHistory,
     response: &pb::WatchResponse,
 ) -> anyhow::Result<()> {
@@ -74,8 +73,10 @@ pub(crate) fn add_response(
     for event in &response.events {
         let kv = event.kv.as_ref().context("the event has no key")?;
         let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
-        let change =
-            KeyChange { key: kv.key.clone(), row: (!is_delete).then(|| Row::from_key_value(kv)) };
+        let change = KeyChange {
+            key: kv.key.clone(),
+            row: (!is_delete).then(|| KeyState::from_key_value(kv)),
+        };
         history.entry(kv.mod_revision).or_default().push(change);
     }
     Ok(())
@@ -91,7 +92,7 @@ pub(crate) async fn run_watcher(
         return;
     };
     while let Ok(Some(response)) = responses.message().await {
-        if add_response(&mut observations.borrow_mut().watched_history, &response).is_err() {
+        if append_watch_events(&mut observations.borrow_mut().watched_history, &response).is_err() {
             return;
         }
     }
@@ -117,7 +118,8 @@ pub(crate) async fn read_prefix(client: &Client, prefix: &str) -> anyhow::Result
     };
     let response = client.kv().range(request).await?.into_inner();
     let revision = response.header.as_ref().context("no header")?.revision;
-    let rows = response.kvs.iter().map(|kv| (kv.key.clone(), Row::from_key_value(kv))).collect();
+    let rows =
+        response.kvs.iter().map(|kv| (kv.key.clone(), KeyState::from_key_value(kv))).collect();
     Ok(PrefixRead { revision, prefix: prefix.to_owned(), rows })
 }
 
@@ -137,7 +139,7 @@ pub(crate) async fn read_history(
     // one is missing, this loop waits until the caller's timeout.
     while history.last_key_value().is_none_or(|(revision, _)| *revision < end_revision) {
         let response = responses.message().await?;
-        add_response(&mut history, &response.context("the watch ended")?)?;
+        append_watch_events(&mut history, &response.context("the watch ended")?)?;
     }
     Ok(history)
 }

@@ -8,11 +8,11 @@ use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
-use super::model::{KeyChange, Row, WriterOp, WriterState};
+use super::model::{KeyChange, KeyState, WriterOp, WriterState};
 use super::observe::{
     ChangeHistory, Observations, PrefixRead, prefix_end, read_history, read_prefix,
 };
-use super::writer::Writer;
+use super::writer::LoadWriter;
 use super::{DurabilityLoad, LOAD_KEY_PREFIX, connect};
 
 /// Counts of what [`DurabilityLoad::verify`] checked.
@@ -137,7 +137,7 @@ fn check_no_revision_gaps(
 /// Replays a writer's operations on its initial state, and removes the changes that they account
 /// for from `unexplained_changes`.
 fn replay_writer_ops(
-    writer: &mut Writer,
+    writer: &mut LoadWriter,
     initial_state: &WriterState,
     unexplained_changes: &mut ChangeHistory,
     leases: &BTreeSet<i64>,
@@ -212,10 +212,13 @@ fn abbreviated_error(message: &str) -> anyhow::Error {
 }
 
 /// Checks that the member's current rows match the writers' models.
-fn check_keys_match_model(writers: &[Writer], actual_rows: &[(Bytes, Row)]) -> anyhow::Result<()> {
-    let expected_rows: BTreeMap<&Bytes, &Row> =
+fn check_keys_match_model(
+    writers: &[LoadWriter],
+    actual_rows: &[(Bytes, KeyState)],
+) -> anyhow::Result<()> {
+    let expected_rows: BTreeMap<&Bytes, &KeyState> =
         writers.iter().flat_map(|writer| &writer.state.rows).collect();
-    let actual_rows: BTreeMap<&Bytes, &Row> =
+    let actual_rows: BTreeMap<&Bytes, &KeyState> =
         actual_rows.iter().map(|(key, row)| (key, row)).collect();
 
     for key in expected_rows.keys().chain(actual_rows.keys()) {
@@ -235,7 +238,7 @@ async fn list_leases(client: &Client) -> anyhow::Result<BTreeSet<i64>> {
     Ok(response.leases.iter().map(|lease| lease.id).collect())
 }
 
-fn check_leases(writers: &[Writer], actual_ids: &BTreeSet<i64>) -> anyhow::Result<()> {
+fn check_leases(writers: &[LoadWriter], actual_ids: &BTreeSet<i64>) -> anyhow::Result<()> {
     let expected_ids: BTreeSet<i64> =
         writers.iter().flat_map(|writer| writer.state.leases.iter().copied()).collect();
     if expected_ids == *actual_ids {
@@ -289,7 +292,7 @@ fn check_read_matches_history(
     }
 
     let has_prefix = |key: &Bytes| *key >= prefix.as_bytes() && *key < prefix_end(prefix);
-    let mut expected_rows: BTreeMap<&Bytes, &Row> = initial_states
+    let mut expected_rows: BTreeMap<&Bytes, &KeyState> = initial_states
         .iter()
         .flat_map(|state| &state.rows)
         .filter(|(key, _)| has_prefix(key))
@@ -303,7 +306,8 @@ fn check_read_matches_history(
         }
     }
 
-    let actual_rows: BTreeMap<&Bytes, &Row> = rows.iter().map(|(key, row)| (key, row)).collect();
+    let actual_rows: BTreeMap<&Bytes, &KeyState> =
+        rows.iter().map(|(key, row)| (key, row)).collect();
     if actual_rows != expected_rows {
         return Err(abbreviated_error(&format!(
             "the reader saw {actual_rows:?} at revision {revision}, expected {expected_rows:?}"

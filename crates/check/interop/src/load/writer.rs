@@ -24,8 +24,7 @@ pub(crate) struct SentOp {
 
 /// Client that sends one operation at a time.
 #[derive(Clone, Debug)]
-// RENAME Writer=LoadWriter
-pub(crate) struct Writer {
+pub(crate) struct LoadWriter {
     pub(crate) index: usize,
     pub(crate) state: WriterState,
     pub(crate) sent_ops: Vec<SentOp>,
@@ -33,10 +32,10 @@ pub(crate) struct Writer {
     sequence: u64,
 }
 
-impl Writer {
-    pub(crate) fn new(index: usize, seed: u64) -> Writer {
+impl LoadWriter {
+    pub(crate) fn new(index: usize, seed: u64) -> LoadWriter {
         let rng = SplitMix64::new(seed ^ (index as u64) << 32);
-        Writer { index, state: WriterState::default(), sent_ops: Vec::new(), rng, sequence: 0 }
+        LoadWriter { index, state: WriterState::default(), sent_ops: Vec::new(), rng, sequence: 0 }
     }
 
     /// Returns the prefix of the writer's keys.

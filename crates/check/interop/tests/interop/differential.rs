@@ -14,7 +14,7 @@ use mainstay_testing::gate_or_soak;
 
 fn assert_matches_upstream(seed: u64, op_count: u64) {
     let plan = DifferentialPlan {
-        pairing: ImplementationPair::MAINSTAY_AND_UPSTREAM,
+        implementations: ImplementationPair::MAINSTAY_AND_UPSTREAM,
         seed,
         ops: op_count,
         ops_per_episode: 2500,

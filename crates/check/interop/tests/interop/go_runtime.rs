@@ -212,9 +212,9 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
         ..long_timeouts::options()
     };
     current_thread_runtime().block_on(async {
-        mainstay_client::probe(&url, &options).await.expect("the server is trusted");
+        mainstay_client::probe_endpoint(&url, &options).await.expect("the server is trusted");
         std::fs::remove_file(ca_file).expect("the file exists");
-        mainstay_client::probe(&url, &options).await.expect("the CA is cached");
+        mainstay_client::probe_endpoint(&url, &options).await.expect("the CA is cached");
     });
 }
 

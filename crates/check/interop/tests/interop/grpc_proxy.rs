@@ -687,7 +687,7 @@ async fn grpc_proxy_cache_is_not_shared_between_users() {
         let user = user.to_owned();
         let password = "canary".to_owned();
         let login = Some(mainstay_client::ClientCredentials::Password { user, password });
-        ClientOptions { login, ..long_timeouts::options() }
+        ClientOptions { credentials: login, ..long_timeouts::options() }
     };
     let alice =
         Client::connect(&proxy.address, &options_for("alice")).await.expect("the client connects");

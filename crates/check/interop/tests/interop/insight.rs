@@ -24,8 +24,7 @@ struct InsightFixture {
     cluster: ProcessCluster,
     runtime: Runtime,
     /// Client of the user `app`, whose requests cause the incidents.
-    // RENAME app=app_client
-    app: Client,
+    app_client: Client,
 }
 
 fn config_map(name: &str, data: &Value) -> Vec<u8> {
@@ -120,11 +119,11 @@ impl InsightFixture {
                 .expect("the range succeeds");
         });
 
-        Some(InsightFixture { cluster, runtime, app })
+        Some(InsightFixture { cluster, runtime, app_client: app })
     }
 
     fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.runtime.block_on(put(&self.app, key, value));
+        self.runtime.block_on(put(&self.app_client, key, value));
     }
 
     fn command(&self, line: &str) -> Command {
@@ -138,8 +137,7 @@ impl InsightFixture {
     /// Returns etcdctl's stdout, and asserts that it printed no error. The exit code is ignored,
     /// because `doctor` uses it to report findings.
     #[track_caller]
-    // RENAME run_text=etcdctl_stdout
-    fn run_text(&self, line: &str) -> String {
+    fn etcdctl_stdout(&self, line: &str) -> String {
         let Output { stdout, stderr, .. } = self.run(line);
         assert!(
             !String::from_utf8_lossy(&stderr).contains("Error"),
@@ -150,26 +148,24 @@ impl InsightFixture {
     }
 
     #[track_caller]
-    // RENAME run_json=etcdctl_json
-    fn run_json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.run_text(&format!("-w json {line}"))).expect("valid JSON")
+    fn etcdctl_json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.etcdctl_stdout(&format!("-w json {line}"))).expect("valid JSON")
     }
 
     /// Runs `doctor`, and returns its finding for `rule` as JSON text. Other findings are ignored,
     /// because a busy machine may cause some.
     #[track_caller]
     fn doctor_finding(&self, rule: &str, flags: &str) -> String {
-        let report = self.run_json(&format!("doctor {flags}"));
+        let report = self.etcdctl_json(&format!("doctor {flags}"));
         let mut findings = report["findings"].as_array().into_iter().flatten();
         let finding = findings.find(|finding| finding["rule"] == rule);
         finding.unwrap_or_else(|| panic!("no finding for {rule}: {report:#}")).to_string()
     }
 
     /// Saves a snapshot, and returns the flags that select the live cluster and that snapshot.
-    // RENAME source_flags=live_and_snapshot_flags
-    fn source_flags(&self) -> [String; 2] {
+    fn live_and_snapshot_flags(&self) -> [String; 2] {
         let snapshot_path = self.cluster.directory().join("snapshot.db");
-        self.run_text(&format!("snapshot save {}", snapshot_path.display()));
+        self.etcdctl_stdout(&format!("snapshot save {}", snapshot_path.display()));
         [String::new(), format!("--snapshot {}", snapshot_path.display())]
     }
 }
@@ -184,7 +180,7 @@ fn etcdctl(cluster: &ProcessCluster, line: &str) -> Command {
 
 async fn connect(endpoint: &str, user: &str) -> Client {
     let login = Some(ClientCredentials::Password { user: user.into(), password: user.into() });
-    Client::connect(endpoint, &ClientOptions { login, ..long_timeouts::options() })
+    Client::connect(endpoint, &ClientOptions { credentials: login, ..long_timeouts::options() })
         .await
         .expect("the client connects")
 }

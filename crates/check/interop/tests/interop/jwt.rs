@@ -392,7 +392,7 @@ fn simple_token_auth_rejects_guesses_without_locking_user_out() {
 /// returns the stream's error message, or an empty string on success.
 fn keep_alive_stream(member: &StandaloneMember, token: &str) -> impl FnMut() -> String + use<> {
     let options = ClientOptions {
-        login: Some(ClientCredentials::Token(token.to_owned())),
+        credentials: Some(ClientCredentials::Token(token.to_owned())),
         ..long_timeouts::options()
     };
     let runtime = current_thread_runtime();

@@ -112,7 +112,7 @@ fn check_index_checkpoint(machine: &StateMachine) -> anyhow::Result<()> {
 }
 
 impl BootHooks for SimBootHooks<'_> {
-    fn on_checkpoint_loaded(&mut self, machine: &StateMachine) {
+    fn on_index_checkpoint_loaded(&mut self, machine: &StateMachine) {
         self.ctx.stats.increment("starts from a checkpoint of the index");
         // Ignore read errors, which a power failure during boot or a flipped bit can cause.
         let _ = check_index_checkpoint(machine);
@@ -123,12 +123,12 @@ impl BootHooks for SimBootHooks<'_> {
         options.sync = !self.ctx.has_bug(Bug::RespondBeforeSync);
     }
 
-    fn adjust_member_config(&mut self, config: &mut RaftNodeConfig) {
+    fn adjust_raft_node_config(&mut self, config: &mut RaftNodeConfig) {
         config.raft.max_size_per_message = self.ctx.plan.message_bytes;
         if self.ctx.has_bug(Bug::BacklogUnbounded) {
             config.raft.max_unapplied_bytes = u64::MAX;
         }
-        config.raft.sync_change_commits = !self.ctx.has_bug(Bug::ChangeCommitUnsynced);
+        config.raft.sync_conf_change_commits = !self.ctx.has_bug(Bug::ChangeCommitUnsynced);
     }
 
     fn defrag_threshold(&mut self, _: u64) -> u64 {
@@ -293,7 +293,7 @@ impl Node {
         options.defers_lease_countdown = !ctx.has_bug(Bug::CountdownDuringStart);
         let status = boot_state.raft_node.status();
         let applied_index = boot_state.applied_index;
-        let unapplied_bytes = boot_state.raft_node.memory().unapplied;
+        let unapplied_bytes = boot_state.raft_node.memory_usage().unapplied;
 
         let (member, parts) = SimulatedMember::new(options, environment, boot_state);
         *observer.handle.lock() = Some(member.handle.clone());
@@ -321,7 +321,7 @@ impl Node {
             status,
             applied_index,
             membership: member.handle.membership(),
-            space: member.space(),
+            space: member.disk_space_status(),
             is_last_commit_complete: false,
             write_pause: Default::default(),
             service: ServerState::default(),

@@ -180,7 +180,7 @@ impl RunningNode {
             self.check_digest(ctx)?;
         }
 
-        let old_space = std::mem::replace(&mut self.space, self.member.space());
+        let old_space = std::mem::replace(&mut self.space, self.member.disk_space_status());
         self.is_last_commit_complete &= !self.space.is_db_full;
         if old_space != self.space {
             let new_space = self.space;
@@ -218,7 +218,7 @@ impl RunningNode {
     /// Sends a digest of the whole state to the checker.
     pub(super) fn check_digest(&self, ctx: &mut SimContext) -> Result<(), ExitReason> {
         if !self.may_be_damaged && !ctx.may_fork && self.applied_index > Index(0) {
-            let digest = state_digest(&self.member.machine()).map_err(ExitReason::disk)?;
+            let digest = state_digest(&self.member.state_machine()).map_err(ExitReason::disk)?;
             ctx.checkers.raft.check_digest(self.id, self.applied_index, digest);
         }
         Ok(())

@@ -18,8 +18,8 @@ impl RunningNode {
         let id = self.id;
         let status = self.status;
         let limits = ctx.plan.limits;
-        let memory = self.member.raft_node().memory();
-        let queues = self.member.queues();
+        let memory = self.member.raft_node().memory_usage();
+        let queues = self.member.queue_sizes();
         let overlay_bytes = self.handle().backend().pending_bytes();
         let old_backlog_bytes = std::mem::replace(&mut self.unapplied_bytes, memory.unapplied);
         let old_log_bytes = std::mem::replace(&mut self.log_bytes, queues.log_bytes);
@@ -56,13 +56,17 @@ impl RunningNode {
         check_limit("proposals for raft", queues.proposal_bytes, 2 * limits.proposals);
         check_limit("waiting proposals", memory.proposals, 2 * limits.proposals);
 
-        let is_db_full = self.member.space().is_db_full;
+        let is_db_full = self.member.disk_space_status().is_db_full;
         let old_overlay_bytes = std::mem::replace(&mut self.overlay_bytes, overlay_bytes);
         let was_db_full = std::mem::replace(&mut self.was_db_full, is_db_full);
         if overlay_bytes > old_overlay_bytes && !was_db_full && !is_db_full {
             check_limit("rows for the db", overlay_bytes, 2 * limits.overlay);
         }
-        check_limit("rows for a full disk", overlay_bytes, limits.overlay_on_full_disk());
+        check_limit(
+            "rows for a full disk",
+            overlay_bytes,
+            limits.buffered_rows_limit_on_full_disk(),
+        );
 
         if status.applied > old_status.applied {
             check_limit("applied entries", memory.applied, limits.catchup);

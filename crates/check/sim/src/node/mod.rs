@@ -405,7 +405,7 @@ impl RunningNode {
         let stop_reason = self.member.stop_reason();
         if stop_reason == Some(StopReason::Removed) {
             // The last messages of the removed member are still sent.
-            self.member.run_on_shard();
+            self.member.process_queued_requests();
         }
 
         let observation_result = self.handle_observations(ctx);
@@ -470,11 +470,11 @@ impl RunningNode {
             NodeEvent::Packet(packet) => self.receive(ctx, *packet)?,
             NodeEvent::SnapshotOutcome { to, is_delivered } => {
                 ctx.log(|| format!("{} has sent a snapshot to {to} (ok: {is_delivered})", self.id));
-                self.handle().snapshot_sent(to, is_delivered);
+                self.handle().report_snapshot_sent(to, is_delivered);
             }
             NodeEvent::ReturnUnsent(message) => self.handle().return_unsent(*message),
-            NodeEvent::Unreachable(peer) => self.handle().unreachable(peer),
-            NodeEvent::PeerExited(peer) => self.handle().peer_exited(peer),
+            NodeEvent::Unreachable(peer) => self.handle().report_unreachable(peer),
+            NodeEvent::PeerExited(peer) => self.handle().report_peer_exited(peer),
             NodeEvent::Request(request) => self.handle_request(ctx, *request)?,
             NodeEvent::Transfer(transferee) => self.transfer_leadership(ctx, transferee),
         }

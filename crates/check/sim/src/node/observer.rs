@@ -20,7 +20,7 @@ use mainstay_mvcc::MvccError;
 use mainstay_raft::{ConfState, Entry, Message, StepError};
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_watch::{HistoryError, HistorySlice};
+use mainstay_watch::{HistoryChunk, HistoryError};
 use parking_lot::Mutex;
 
 use super::planted::PlantedBug;
@@ -200,7 +200,7 @@ impl RuntimeHooks for RuntimeObserver {
         }
     }
 
-    fn intercept_history(&self, result: &mut Result<HistorySlice, HistoryError>) {
+    fn intercept_history(&self, result: &mut Result<HistoryChunk, HistoryError>) {
         if let Some(bug) = &self.planted_bug {
             bug.lock().intercept_history(result);
         }

@@ -18,7 +18,7 @@ use mainstay_raft::{
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::WalReplay;
-use mainstay_watch::{HistoryError, HistorySlice};
+use mainstay_watch::{HistoryChunk, HistoryError};
 
 use super::RunningNode;
 use super::outdated_rows::CONF_STATE_BEFORE_RESTORE;
@@ -264,7 +264,9 @@ impl PlantedBug {
     }
 
     fn intercept_persist(&mut self, raft: &mut RaftNode, effect: &mut Effect) {
-        let Effect::Persist { snapshot, entries, hard_state, mark, then_send, .. } = effect else {
+        let Effect::Persist { snapshot, entries, hard_state, write_id: mark, then_send, .. } =
+            effect
+        else {
             return;
         };
         self.state.last_write_id = *mark;
@@ -306,10 +308,10 @@ impl PlantedBug {
     }
 
     /// Lets the bug alter the history that was read for an unsynced watcher.
-    pub(super) fn intercept_history(&mut self, result: &mut Result<HistorySlice, HistoryError>) {
+    pub(super) fn intercept_history(&mut self, result: &mut Result<HistoryChunk, HistoryError>) {
         match (self.bug, &mut *result) {
             (Bug::WatchLostAtCompaction, &mut Err(HistoryError::Compacted(revision))) => {
-                *result = Ok(HistorySlice {
+                *result = Ok(HistoryChunk {
                     batches: Vec::new(),
                     next_revision: revision,
                     view_revision: revision,
@@ -448,7 +450,7 @@ pub(super) fn read_outdated_conf_state(disk: &dyn Disk, ctx: &SimContext) -> Opt
 
 /// Undoes the correction that startup made to the `confState` row.
 pub(super) fn revert_conf_state(boot_state: &BootedMember, row: Bytes) {
-    let mut batch = Batch::new(boot_state.machine.last_applied());
+    let mut batch = Batch::new(boot_state.state_machine.last_applied());
     batch.put(Bucket::Meta, meta::CONF_STATE, row);
     boot_state.backend.append(batch);
 }

@@ -103,7 +103,7 @@ impl RunningNode {
 
         self.poll_tasks(ctx)?;
         if ctx.rng.one_in(2) {
-            self.member.run_on_shard();
+            self.member.process_queued_requests();
         }
         Ok(())
     }

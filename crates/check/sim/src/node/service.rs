@@ -63,9 +63,9 @@ impl RunningNode {
     pub(super) fn check_full_disk_exit(&self, ctx: &mut SimContext) {
         ctx.stats.increment("exits for a full disk");
 
-        let space = self.member.space();
+        let space = self.member.disk_space_status();
         let status = self.handle().raft_status();
-        let overlay_max = ctx.plan.limits.overlay_on_full_disk();
+        let overlay_max = ctx.plan.limits.buffered_rows_limit_on_full_disk();
         let is_out_of_space =
             space.is_log_waiting || self.handle().backend().pending_bytes() >= overlay_max;
         let is_lagging = status.applied < status.committed;

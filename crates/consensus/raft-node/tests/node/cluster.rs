@@ -107,7 +107,7 @@ impl TestCluster {
     pub(crate) fn execute_effect(&mut self, id: MemberId, effect: Effect) {
         match effect {
             Effect::Persist { .. } if self.stalled_disks.contains(&id) => {}
-            Effect::Persist { snapshot, mark: write_id, then_send, .. } => {
+            Effect::Persist { snapshot, write_id, then_send, .. } => {
                 self.in_flight.extend(then_send);
                 self.feed(id, RaftInput::Persisted(write_id));
                 if let Some(snapshot) = snapshot {
@@ -143,7 +143,9 @@ impl TestCluster {
                 let entries = log_suffix.take_while(|entry| entry.index <= read.last.0).take(2);
                 self.feed(id, RaftInput::LogRead(read, entries.cloned().collect()));
             }
-            Effect::LeaderChanged { .. } | Effect::HandingOver { .. } | Effect::Ignored { .. } => {}
+            Effect::LeaderChanged { .. }
+            | Effect::TransferringLeadership { .. }
+            | Effect::Ignored { .. } => {}
         }
     }
 
@@ -156,7 +158,7 @@ impl TestCluster {
             Snapshot { data: Bytes::new(), index, term, conf_state: member.conf_state() };
 
         self.feed(id, RaftInput::SnapshotReady { to, snapshot });
-        self.feed(id, RaftInput::SnapshotSent { to, ok: true });
+        self.feed(id, RaftInput::SnapshotSent { to, was_delivered: true });
     }
 
     /// Advances the cluster by `ticks`, delivering all messages after each tick.

@@ -47,9 +47,7 @@ fn persist_and_apply(member: &mut RaftNode) -> Vec<Effect> {
 
         for effect in effects {
             match effect {
-                Effect::Persist { mark: write_id, .. } => {
-                    member.feed(RaftInput::Persisted(write_id))
-                }
+                Effect::Persist { write_id, .. } => member.feed(RaftInput::Persisted(write_id)),
                 Effect::Apply(entries) => {
                     let last_index = entries.last().expect("apply batches are never empty").index;
                     member.feed(RaftInput::Applied(last_index));
@@ -97,8 +95,7 @@ fn batched_proposals_share_one_disk_write() {
 
     let mut effects = Vec::new();
     member.flush(&mut effects);
-    let [Effect::Persist { entries, must_sync: true, mark: write_id, .. }] = effects.as_slice()
-    else {
+    let [Effect::Persist { entries, must_sync: true, write_id, .. }] = effects.as_slice() else {
         panic!("{effects:?}");
     };
     assert_eq!(entries.len(), 100);
@@ -156,9 +153,7 @@ fn proposal_is_refused_when_apply_backlog_exceeds_limit() {
     // Persist and commit the entries without applying them.
     let mut effects = Vec::new();
     member.flush(&mut effects);
-    let Some(Effect::Persist { mark: write_id, .. }) = effects.first() else {
-        panic!("{effects:?}")
-    };
+    let Some(Effect::Persist { write_id, .. }) = effects.first() else { panic!("{effects:?}") };
     member.feed(RaftInput::Persisted(*write_id));
 
     member.feed(RaftInput::Propose { id: 99, data: payload("y") });
@@ -276,9 +271,12 @@ fn leader_queues_proposals_while_followers_stop_applying_entries() {
         cluster.run_ticks(1);
     }
     assert!(
-        cluster.members.values().all(|member| member.memory().unapplied < 2 * BACKLOG_BYTES_MAX)
+        cluster
+            .members
+            .values()
+            .all(|member| member.memory_usage().unapplied < 2 * BACKLOG_BYTES_MAX)
     );
-    assert!(cluster.members[&leader].memory().proposals > BACKLOG_BYTES_MAX);
+    assert!(cluster.members[&leader].memory_usage().proposals > BACKLOG_BYTES_MAX);
 
     for (id, entries) in std::mem::take(&mut cluster.stalled_appliers) {
         cluster.execute_effect(id, Effect::Apply(entries));
@@ -335,7 +333,7 @@ fn applied_entries_are_evicted_when_over_memory_limit() {
         member.feed(RaftInput::Propose { id, data: Bytes::from(vec![7; 4_000]) });
         persist_and_apply(&mut member);
     }
-    assert_eq!(member.memory().applied, 2 * (4_000 + ITEM_OVERHEAD_BYTES));
+    assert_eq!(member.memory_usage().applied, 2 * (4_000 + ITEM_OVERHEAD_BYTES));
 }
 
 fn add_learner_change(node: MemberId) -> ConfChange {

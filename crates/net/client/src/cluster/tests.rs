@@ -235,7 +235,7 @@ fn single_use_token_handler() -> FakeCallHandler {
 async fn expired_token_is_renewed_only_with_password() {
     let (endpoint, call_count) = start_server(single_use_token_handler()).await;
     let login = ClientCredentials::Password { user: "u".to_owned(), password: "p".to_owned() };
-    let options = ClientOptions { login: Some(login), ..sequential_dial_options() };
+    let options = ClientOptions { credentials: Some(login), ..sequential_dial_options() };
     let client = connect(&[&endpoint], &options).await;
 
     for _ in 0..3 {
@@ -252,7 +252,7 @@ async fn expired_token_is_renewed_only_with_password() {
 
     // Without a password, the client cannot renew the token.
     let options =
-        ClientOptions { login: Some(ClientCredentials::Token("1".to_owned())), ..options };
+        ClientOptions { credentials: Some(ClientCredentials::Token("1".to_owned())), ..options };
     let client = connect(&[&endpoint], &options).await;
     let status = client.kv().put(pb::PutRequest::default()).await.expect_err("expired token");
     assert_eq!((status.message(), client.can_resume(&status).await), (INVALID_TOKEN, false));

@@ -12,7 +12,7 @@ use bytes::Buf;
 use http::{Request, Version};
 use http_body::{Body, Frame, SizeHint};
 use mainstay_grpc::Status;
-use mainstay_limits::memory::{MemoryAccount, Reservation};
+use mainstay_limits::memory::{MemoryAccount, MemoryReservation};
 use mainstay_types::limits::{CALL_BYTES, SMALL_MESSAGE_BYTES_MAX, UNTRUSTED_HEADERS_FACTOR};
 
 use super::ConnectionAdmission;
@@ -24,7 +24,7 @@ const GUARANTEED_CALLS: usize = 4;
 /// A guard for a request in progress. The connection becomes idle when the last one is dropped.
 pub struct OpenRequest {
     admission: Rc<ConnectionAdmission>,
-    _memory: Option<Reservation>,
+    _memory: Option<MemoryReservation>,
 }
 
 impl OpenRequest {
@@ -41,12 +41,12 @@ impl OpenRequest {
         let open_request_count = admission.open_requests.get() + 1;
         // An earlier request from the same socket read may have completed and reset
         // `received_bytes`, so make sure that all open requests are still charged.
-        admission.count_call_memory(
+        admission.charge_call_memory(
             (open_request_count * CALL_BYTES).saturating_sub(admission.received_bytes.get()),
         );
 
         let mut call_memory = None;
-        if !admission.charges_all_data() && request.version() == Version::HTTP_2 {
+        if !admission.counts_data_as_untrusted() && request.version() == Version::HTTP_2 {
             let header_bytes: usize = request
                 .headers()
                 .values()
@@ -102,7 +102,7 @@ impl<B: Body + Unpin> Body for TrackedResponse<B> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         let track_chunk = |data: B::Data| {
             if let Some(request) = &self.request {
-                request.admission.count_received(data.remaining());
+                request.admission.charge_buffered_bytes(data.remaining());
             }
             let is_large = data.remaining() > SMALL_MESSAGE_BYTES_MAX;
             TrackedResponse { inner: data, request: self.request.clone(), is_large }

@@ -54,11 +54,11 @@ async fn is_closed_as_stalled(admission: &ConnectionAdmission, on_tick: impl Fn(
 #[test]
 fn login_request_is_read_during_unauthenticated_flood() {
     let [flooding_connection, login_connection] = new_connections();
-    flooding_connection.count_received(ACCOUNT_SHARE_BYTES);
-    assert!(flooding_connection.poll_read(&mut noop_context()).is_pending());
+    flooding_connection.charge_buffered_bytes(ACCOUNT_SHARE_BYTES);
+    assert!(flooding_connection.poll_read_capacity(&mut noop_context()).is_pending());
 
-    login_connection.count_received(UNTRUSTED_GUARANTEED_BYTES);
-    assert!(login_connection.poll_read(&mut noop_context()).is_ready());
+    login_connection.charge_buffered_bytes(UNTRUSTED_GUARANTEED_BYTES);
+    assert!(login_connection.poll_read_capacity(&mut noop_context()).is_ready());
 
     flooding_connection.mark_trusted();
     assert_eq!(flooding_connection.client.budget().used_bytes(MemoryAccount::Untrusted), 0);
@@ -69,7 +69,7 @@ fn calls_count_against_memory_budget_after_connection_was_idle() {
     let [connection] = new_connections();
     drop(open_request(&connection));
     let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
-    assert!(connection.poll_read(&mut noop_context()).is_pending());
+    assert!(connection.poll_read_capacity(&mut noop_context()).is_pending());
 }
 
 #[test]
@@ -78,10 +78,10 @@ fn response_counts_against_memory_budget_until_its_data_is_dropped() {
     let mut body = TrackedResponse::new("x".repeat(ACCOUNT_SHARE_BYTES), open_request(&connection));
     let data = Pin::new(&mut body).poll_frame(&mut noop_context());
     drop(body);
-    assert!(connection.poll_read(&mut noop_context()).is_pending());
+    assert!(connection.poll_read_capacity(&mut noop_context()).is_pending());
 
     drop(data);
-    assert!(connection.poll_read(&mut noop_context()).is_ready());
+    assert!(connection.poll_read_capacity(&mut noop_context()).is_ready());
 }
 
 #[test]
@@ -123,8 +123,8 @@ fn unauthenticated_message_is_read_once_its_memory_is_reserved() {
     assert!(try_reserve_large_message(&mut first_message));
     assert!(!try_reserve_large_message(&mut second_message));
 
-    sending_connection.count_received(LARGE_MESSAGE_BYTES);
-    assert!(sending_connection.poll_read(&mut noop_context()).is_ready());
+    sending_connection.charge_buffered_bytes(LARGE_MESSAGE_BYTES);
+    assert!(sending_connection.poll_read_capacity(&mut noop_context()).is_ready());
 
     drop(first_message);
     assert!(
@@ -150,9 +150,9 @@ async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
         "no other connection is waiting"
     );
 
-    reserved_message.count_received(PROGRESS_BYTES);
+    reserved_message.record_received_bytes(CLIENT_PROGRESS_BYTES_MIN);
     assert!(!try_reserve_large_message(&mut waiting_message));
-    let receive_slowly = || reserved_message.count_received(1 << 10);
+    let receive_slowly = || reserved_message.record_received_bytes(1 << 10);
     assert!(
         !is_closed_as_stalled(&sending_connection, receive_slowly).await,
         "a slow link is not a stall"
@@ -161,14 +161,17 @@ async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
         !is_closed_as_stalled(&waiting_connection, || ()).await,
         "waiting for memory is not a stall"
     );
-    assert!(is_closed_as_stalled(&sending_connection, || reserved_message.count_received(1)).await);
+    assert!(
+        is_closed_as_stalled(&sending_connection, || reserved_message.record_received_bytes(1))
+            .await
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn unauthenticated_connection_over_memory_budget_is_paused_then_closed() {
     let [flooding_connection] = new_connections();
-    flooding_connection.count_received(ACCOUNT_SHARE_BYTES);
-    assert!(flooding_connection.poll_read(&mut noop_context()).is_pending());
+    flooding_connection.charge_buffered_bytes(ACCOUNT_SHARE_BYTES);
+    assert!(flooding_connection.poll_read_capacity(&mut noop_context()).is_pending());
     assert!(is_closed_as_stalled(&flooding_connection, || ()).await);
 }
 
@@ -187,7 +190,7 @@ fn large_message_unthrottles_connection_when_auth_is_disabled() {
     let [connection] = new_connections();
     connection.set_auth_disabled(true);
     let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
-    assert!(connection.poll_read(&mut noop_context()).is_pending());
+    assert!(connection.poll_read_capacity(&mut noop_context()).is_pending());
 
     assert!(try_reserve_large_message(&mut MessageReservation::new(&connection)));
     assert!(connection.is_trusted());
@@ -196,11 +199,14 @@ fn large_message_unthrottles_connection_when_auth_is_disabled() {
 #[test]
 fn connection_exempt_from_memory_accounting_is_not_throttled() {
     let [peer] = new_connections();
-    peer.set_exempt(true);
-    peer.count_received(100 * ACCOUNT_SHARE_BYTES);
-    assert!(peer.poll_read(&mut noop_context()).is_ready(), "a snapshot may have any size");
+    peer.set_exempt_from_accounting(true);
+    peer.charge_buffered_bytes(100 * ACCOUNT_SHARE_BYTES);
+    assert!(
+        peer.poll_read_capacity(&mut noop_context()).is_ready(),
+        "a snapshot may have any size"
+    );
 
-    peer.set_exempt(false);
-    peer.count_received(ACCOUNT_SHARE_BYTES);
-    assert!(peer.poll_read(&mut noop_context()).is_pending());
+    peer.set_exempt_from_accounting(false);
+    peer.charge_buffered_bytes(ACCOUNT_SHARE_BYTES);
+    assert!(peer.poll_read_capacity(&mut noop_context()).is_pending());
 }

@@ -27,8 +27,9 @@ fn unauthenticated_headers_count_against_memory_at_decompressed_size() {
     let headers_frame = encode_frame(HEADERS, 4, 2_000);
     let bytes_per_frame = mainstay_types::limits::UNTRUSTED_HEADERS_FACTOR * 2_000;
     let max_frames = (64 << 20) / bytes_per_frame;
-    let is_readable =
-        || admission.poll_read(&mut Context::from_waker(std::task::Waker::noop())).is_ready();
+    let is_readable = || {
+        admission.poll_read_capacity(&mut Context::from_waker(std::task::Waker::noop())).is_ready()
+    };
 
     let mut frame_count = 0;
     while is_readable() {
@@ -51,7 +52,7 @@ fn flood_guard_yields_after_frame_limit_for_any_frame_type() {
         let admission = Rc::new(untrusted_admission());
         admission.mark_trusted();
         let input = [vec![0; PREFACE_BYTES], frame.repeat(3 * FRAMES_PER_POLL_MAX)].concat();
-        let poll_start = PollTick::default();
+        let poll_start = PollStartSignal::default();
         let mut guard = FloodGuard::http2(&input[..], admission, poll_start.clone(), None);
         let mut try_read_frames = |frame_count: usize| {
             let mut buffer = vec![0; frame_count * frame.len()];

@@ -75,8 +75,7 @@ impl ResolvConf {
     }
 
     /// Returns the fully qualified names to query for `name`, in order.
-    // RENAME full_names=qualified_names
-    pub(super) fn full_names(&self, name: &str) -> Vec<String> {
+    pub(super) fn qualified_names(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
@@ -112,9 +111,12 @@ mod tests {
         assert_eq!(conf.attempts, 5);
         assert_eq!(conf.timeout, Duration::from_secs(1));
 
-        assert_eq!(conf.full_names("x"), ["x.a.example.", "x.b.example.", "x."]);
-        assert_eq!(conf.full_names("x.y.z"), ["x.y.z.", "x.y.z.a.example.", "x.y.z.b.example."]);
-        assert_eq!(conf.full_names("x."), ["x."]);
+        assert_eq!(conf.qualified_names("x"), ["x.a.example.", "x.b.example.", "x."]);
+        assert_eq!(
+            conf.qualified_names("x.y.z"),
+            ["x.y.z.", "x.y.z.a.example.", "x.y.z.b.example."]
+        );
+        assert_eq!(conf.qualified_names("x."), ["x."]);
 
         assert_eq!(ResolvConf::parse("").servers, ["127.0.0.1:53".parse().unwrap()]);
         assert_eq!(ResolvConf::parse("search a\ndomain b").search, ["b."]);

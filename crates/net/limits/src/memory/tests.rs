@@ -18,7 +18,11 @@ fn poll_once(waiter: &mut PendingReservation) -> Option<GrantResult> {
     }
 }
 
-fn fill_account(client: &ClientBudget, account: MemoryAccount, bytes: usize) -> Vec<Reservation> {
+fn fill_account(
+    client: &ClientBudget,
+    account: MemoryAccount,
+    bytes: usize,
+) -> Vec<MemoryReservation> {
     std::iter::from_fn(|| client.try_reserve(account, bytes)).collect()
 }
 
@@ -31,7 +35,7 @@ fn memory_account_cannot_borrow_memory_guaranteed_to_other_accounts() {
     let calls = fill_account(&client, Calls, MIB);
     assert_eq!(calls.len(), 13);
     assert_eq!(fill_account(&other_client, Requests, MIB).len(), 6);
-    assert_eq!(client.budget().largest_holder(Responses), Some(("0".to_owned(), 30 * MIB)));
+    assert_eq!(client.budget().largest_consumer(Responses), Some(("0".to_owned(), 30 * MIB)));
 
     drop(responses);
     drop(calls);

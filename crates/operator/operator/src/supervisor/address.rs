@@ -137,7 +137,7 @@ fn read_wal_entries(data_dir: &SupervisedDataDir) -> Result<Vec<Entry>, WalError
         });
     match replay_result {
         Err(error) if error.is_corrupt() => {
-            let salvaged_log = SalvagedLog::open_without_end(&(Arc::new(OsDisk) as _), &wal_dir)?;
+            let salvaged_log = SalvagedLog::open_with_lost_end(&(Arc::new(OsDisk) as _), &wal_dir)?;
             Ok(salvaged_log.conf_changes().to_vec())
         }
         replay_result => Ok(replay_result?.entries),

@@ -131,8 +131,8 @@ impl<'a> HostProber<'a> {
         let password = self.settings.root_password().ok().flatten();
         let credentials = password
             .map(|password| ClientCredentials::Password { user: "root".to_owned(), password });
-        if self.clients.is_empty() || credentials != self.options.login {
-            self.options.login = credentials;
+        if self.clients.is_empty() || credentials != self.options.credentials {
+            self.options.credentials = credentials;
             self.clients =
                 hosts.iter().map(|_| EtcdClientPool::new(self.options.clone())).collect();
         }
@@ -345,7 +345,7 @@ fn tls_options(files: &TlsFiles) -> ClientOptions {
         |cert: &Option<_>, key: &Option<_>| Option::zip(Clone::clone(cert), Clone::clone(key));
     ClientOptions {
         ca_file: files.trusted_ca.clone(),
-        identity: clone_cert_and_key(&files.client_cert, &files.client_key)
+        cert_and_key_files: clone_cert_and_key(&files.client_cert, &files.client_key)
             .or(clone_cert_and_key(&files.cert, &files.key)),
         skip_verify: files.auto,
         ..ClientOptions::default()

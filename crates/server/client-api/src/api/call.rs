@@ -16,7 +16,7 @@ use mainstay_connections::{
 use mainstay_grpc::method::{Method, Rpc, RpcKind};
 use mainstay_grpc::{Status, errors};
 use mainstay_insight::InsightCollector;
-use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_member_runtime::WatchClient;
 use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 
@@ -70,7 +70,7 @@ impl ClientConn {
     pub(crate) fn charge_response(
         &self,
         response: Bytes,
-        reservation: Option<Reservation>,
+        reservation: Option<MemoryReservation>,
     ) -> Bytes {
         if response.len() <= SMALL_MESSAGE_BYTES_MAX {
             return response;
@@ -107,12 +107,10 @@ pub struct RpcCall {
     pub timeout: Option<Duration>,
     /// Whether a unary call executes even while the audit log's queue is full. The call is still
     /// recorded afterwards.
-    // RENAME is_urgent=skips_audit_wait
-    pub(crate) is_urgent: bool,
+    pub(crate) skips_audit_wait: bool,
     pub(crate) protocol: Protocol,
     /// Memory reserved for the response.
-    // RENAME reservation=response_reservation
-    pub(crate) reservation: Cell<Option<Reservation>>,
+    pub(crate) response_reservation: Cell<Option<MemoryReservation>>,
     /// The remaining chunks of a large response. Set by the handler, sent by the transport.
     pub(crate) response_chunks: RefCell<Option<ResponseChunks>>,
 }
@@ -130,9 +128,9 @@ impl RpcCall {
             metadata,
             client: Rc::clone(client),
             timeout: None,
-            is_urgent: false,
+            skips_audit_wait: false,
             protocol,
-            reservation: Cell::default(),
+            response_reservation: Cell::default(),
             response_chunks: RefCell::default(),
         }
     }
@@ -177,21 +175,20 @@ impl RpcCall {
     ///
     /// # Errors
     /// Fails if `bytes` can never fit in the memory budget.
-    // RENAME reserve=reserve_response_memory
-    pub(crate) async fn reserve(&self, bytes: usize) -> Result<(), Status> {
-        if !self.try_reserve(bytes) {
+    pub(crate) async fn reserve_response_memory(&self, bytes: usize) -> Result<(), Status> {
+        if !self.try_reserve_response_memory(bytes) {
             // Boxed, so that this rarely needed future does not enlarge the future of every call.
             let pending_reservation =
                 Box::pin(self.client.memory_budget().reserve(MemoryAccount::Responses, bytes));
-            self.reservation.set(Some(pending_reservation.await.map_err(too_large_status)?));
+            self.response_reservation
+                .set(Some(pending_reservation.await.map_err(too_large_status)?));
         }
         Ok(())
     }
 
     /// Like [`RpcCall::reserve_response_memory`], but returns `false` instead of waiting.
-    // RENAME try_reserve=try_reserve_response_memory
-    pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
-        self.reservation.take();
+    pub(crate) fn try_reserve_response_memory(&self, bytes: usize) -> bool {
+        self.response_reservation.take();
         if bytes <= self.response_memory_bytes(SMALL_MESSAGE_BYTES_MAX) {
             return true;
         }
@@ -201,7 +198,7 @@ impl RpcCall {
         else {
             return false;
         };
-        self.reservation.set(Some(reservation));
+        self.response_reservation.set(Some(reservation));
         true
     }
 
@@ -214,9 +211,10 @@ impl RpcCall {
 
         let new_empty_reservation =
             || self.client.memory_budget().force_reserve(MemoryAccount::Responses, 0);
-        let mut reservation = self.reservation.take().unwrap_or_else(new_empty_reservation);
+        let mut reservation =
+            self.response_reservation.take().unwrap_or_else(new_empty_reservation);
         let has_capacity = bytes <= reservation.bytes() || reservation.try_resize(bytes);
-        self.reservation.set(Some(reservation));
+        self.response_reservation.set(Some(reservation));
         has_capacity
     }
 

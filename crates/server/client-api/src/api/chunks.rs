@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use mainstay_grpc::Status;
-use mainstay_limits::memory::Reservation;
+use mainstay_limits::memory::MemoryReservation;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -45,7 +45,7 @@ pub(crate) type ChunkSender = mpsc::Sender<Result<Bytes, Status>>;
 /// The unsent chunks of a response. Dropping this value aborts the task that reads them.
 pub(crate) struct ResponseChunks {
     remaining_bytes: usize,
-    reservation: Arc<Reservation>,
+    reservation: Arc<MemoryReservation>,
     receiver: mpsc::Receiver<Result<Bytes, Status>>,
     _task: AbortOnDropHandle<()>,
 }
@@ -54,7 +54,7 @@ impl ResponseChunks {
     /// Spawns a task that must send exactly `total_bytes`. At most one chunk is buffered.
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         total_bytes: usize,
-        reservation: Arc<Reservation>,
+        reservation: Arc<MemoryReservation>,
         send_chunks: impl FnOnce(ChunkSender) -> F,
     ) -> ResponseChunks {
         let (sender, receiver) = mpsc::channel(1);
@@ -84,6 +84,6 @@ impl ResponseChunks {
         };
 
         self.remaining_bytes -= chunk.len();
-        Poll::Ready(Ok(Some(super::bytes_with_source(chunk, Arc::clone(&self.reservation)))))
+        Poll::Ready(Ok(Some(super::bytes_with_owner(chunk, Arc::clone(&self.reservation)))))
     }
 }

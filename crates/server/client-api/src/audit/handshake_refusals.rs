@@ -18,8 +18,7 @@ pub const HANDSHAKE_CALL_NAMES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/H
 
 /// Rate-limited recorder of refused handshakes. Clones share the limit.
 #[derive(Clone)]
-// RENAME HandshakeRefusals=HandshakeRefusalRecorder
-pub(crate) struct HandshakeRefusals {
+pub(crate) struct HandshakeRefusalRecorder {
     audit_log: AuditLog,
     rate_limit: Arc<Mutex<TokenBucket>>,
 }
@@ -53,14 +52,14 @@ impl TokenBucket {
     }
 }
 
-impl HandshakeRefusals {
-    pub(crate) fn new(audit_log: AuditLog) -> HandshakeRefusals {
+impl HandshakeRefusalRecorder {
+    pub(crate) fn new(audit_log: AuditLog) -> HandshakeRefusalRecorder {
         let rate_limit = TokenBucket {
             tokens: AUDIT_REFUSALS_BURST,
             last_refill: Instant::now(),
             skipped_count: 0,
         };
-        HandshakeRefusals { audit_log, rate_limit: Arc::new(Mutex::new(rate_limit)) }
+        HandshakeRefusalRecorder { audit_log, rate_limit: Arc::new(Mutex::new(rate_limit)) }
     }
 
     /// Records a refused handshake, unless the rate limit is reached.

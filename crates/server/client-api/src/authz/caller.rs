@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstay_apply::{AuthError, AuthInfo, StoredPassword};
 use mainstay_audit::AuthMethod;
-use mainstay_credentials::{token_fingerprint, token_index};
+use mainstay_credentials::{parse_token_log_index, token_fingerprint};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Status, errors};
 
@@ -108,8 +108,7 @@ impl Caller {
 
     /// Returns whether the caller's token contains an auth revision and is bound to the user's
     /// password. The caller's streams may then stay open until that password changes.
-    // RENAME may_outlive_revision=survives_auth_changes
-    pub(super) fn may_outlive_revision(&self) -> bool {
+    pub(super) fn survives_auth_changes(&self) -> bool {
         matches!(
             self.credential,
             Credential::Token { has_auth_revision: true, is_bound_to_password: true, .. }
@@ -125,7 +124,7 @@ pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
     if !member.auth_enabled() {
         // Enabling auth does not increment the auth revision, so a JWT with this member's revision
         // may already be newer. Older JWTs have a lower one, because disabling auth increments it.
-        let is_token_newer = token_index(token)
+        let is_token_newer = parse_token_log_index(token)
             .is_some_and(|index| index > member.raft_status().applied_index.0)
             || member
                 .jwt_auth_revision(token)
@@ -149,7 +148,7 @@ pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
 /// Identifies the caller by its token, or by its certificate if it has no token.
 pub(super) async fn identify<M: MemberApi>(member: &M, call: &RpcCall) -> Result<Caller, Status> {
     if let Some(token) = call.token()
-        && let Some(index) = token_index(token).filter(|_| member.has_simple_tokens())
+        && let Some(index) = parse_token_log_index(token).filter(|_| member.has_simple_tokens())
     {
         // A simple token contains the Raft index that precedes its login entry. This member may not
         // have applied that entry yet.

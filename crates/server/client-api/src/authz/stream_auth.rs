@@ -72,7 +72,7 @@ impl<M: MemberApi> StreamAuth<M> {
     /// Fails if the token is no longer valid, or the password changed since the stream opened.
     pub(crate) fn authenticate_renewal(&self) -> Result<Caller, Status> {
         let caller = self.authenticate_message()?;
-        if self.caller.may_outlive_revision() { self.refresh_caller() } else { Ok(caller) }
+        if self.caller.survives_auth_changes() { self.refresh_caller() } else { Ok(caller) }
     }
 
     /// Checks the caller against the current users and roles, and returns the updated caller. Used

@@ -10,7 +10,7 @@ use mainstay_proto::reflect::MessageDescriptor;
 use mainstay_proto_json as json;
 
 use super::http_status;
-use crate::api::{ResponseChunks, bytes_with_source};
+use crate::api::{ResponseChunks, bytes_with_owner};
 use crate::grpc::{HandlerOutput, LineSource, ResponseFrame, StreamingCall};
 
 /// The lines of a streaming call: `{"result":…}` for each message, and `{"error":…}` as the last
@@ -110,7 +110,7 @@ impl ChunkedRangeJson {
             // The final chunk closes the array and appends the remaining fields.
             fragment.splice(..1, *b"],");
         }
-        Some(bytes_with_source(fragment, chunk))
+        Some(bytes_with_owner(fragment, chunk))
     }
 }
 

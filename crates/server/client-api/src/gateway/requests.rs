@@ -115,7 +115,7 @@ pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
         let Some(chunk) = next_chunk(&mut body).await? else { break };
 
         total_len += chunk.len();
-        reservation.count_received(chunk.len());
+        reservation.record_received_bytes(chunk.len());
         if total_len > limits.max_json_bytes {
             return Err(message_too_large_error(total_len, limits.max_json_bytes));
         }
@@ -204,7 +204,7 @@ impl<B> JsonRequests<B> {
         if total_len > self.limits.max_json_bytes {
             return Err(message_too_large_error(total_len, self.limits.max_json_bytes));
         }
-        self.reservation.count_received(chunk.len());
+        self.reservation.record_received_bytes(chunk.len());
         self.splitter.push_chunk(chunk);
         Ok(())
     }

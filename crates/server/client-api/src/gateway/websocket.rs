@@ -37,7 +37,7 @@ use crate::grpc::{ResponseBody, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::plain_text_error;
 use crate::http::upgrade::{UpgradeSlot, UpgradeTask, UpgradedIo};
-use frames::{Buffers, DecodeOutcome};
+use frames::{DecodeOutcome, SocketBuffers};
 
 /// Returns whether a request asks for a websocket.
 pub(super) fn is_upgrade_request(headers: &HeaderMap) -> bool {
@@ -211,7 +211,7 @@ impl From<io::Error> for SessionEnd {
 
 struct WebSocket {
     io: Box<dyn UpgradedIo>,
-    protocol: tungstenite::WebSocket<Buffers>,
+    protocol: tungstenite::WebSocket<SocketBuffers>,
     max_message_bytes: usize,
     reservation: MessageReservation,
 }
@@ -263,7 +263,7 @@ impl WebSocket {
             buffers.inbox.reserve(frames::READ_BYTES);
             match self.io.read_buf(&mut buffers.inbox).await? {
                 0 => return Err(SessionEnd::Disconnected),
-                bytes_read => self.reservation.count_received(bytes_read),
+                bytes_read => self.reservation.record_received_bytes(bytes_read),
             }
         }
     }

@@ -186,7 +186,8 @@ impl ResponseQueue {
         let reservation = unsent_bytes.reserve(PREFIX_BYTES + message_len);
         if !self.is_coalescing || message_len > STREAM_COALESCED_MESSAGE_BYTES_MAX {
             self.flush_coalesced();
-            self.frames.push_back(ResponseFrame::message(head, tail).with_unsent(reservation));
+            self.frames
+                .push_back(ResponseFrame::message(head, tail).with_unsent_reservation(reservation));
             return;
         }
 
@@ -217,7 +218,9 @@ impl ResponseQueue {
     /// Moves the coalesced messages to the queue as one frame.
     fn flush_coalesced(&mut self) {
         if let Some((buffer, reservation)) = self.coalesced.take() {
-            self.frames.push_back(ResponseFrame::plain(buffer.freeze()).with_unsent(reservation));
+            self.frames.push_back(
+                ResponseFrame::plain(buffer.freeze()).with_unsent_reservation(reservation),
+            );
         }
     }
 

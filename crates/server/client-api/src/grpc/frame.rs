@@ -39,8 +39,7 @@ impl ResponseFrame {
     }
 
     /// Counts the frame among the unsent bytes of its call.
-    // RENAME with_unsent=with_unsent_reservation
-    pub(crate) fn with_unsent(self, reservation: UnsentReservation) -> ResponseFrame {
+    pub(crate) fn with_unsent_reservation(self, reservation: UnsentReservation) -> ResponseFrame {
         ResponseFrame { unsent: Some(reservation), ..self }
     }
 
@@ -52,7 +51,7 @@ impl ResponseFrame {
         let original_head = self.head.clone();
         let mut message = (&mut self.head).chain(&mut self.tail);
         let converted_message = convert(&message.copy_to_bytes(message.remaining()))?;
-        let head = crate::api::bytes_with_source(converted_message, original_head);
+        let head = crate::api::bytes_with_owner(converted_message, original_head);
         Ok(ResponseFrame { prefix_bytes_sent: PREFIX_BYTES, head, ..self })
     }
 }

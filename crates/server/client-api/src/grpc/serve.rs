@@ -203,8 +203,9 @@ async fn serve_unary<S: Service>(
     call_metrics.record_sent_messages(1);
     call_metrics.record_sent_bytes(response_len as u64);
 
-    let frame =
-        ResponseFrame::plain(call.client.charge_response(out.freeze(), call.reservation.take()));
+    let frame = ResponseFrame::plain(
+        call.client.charge_response(out.freeze(), call.response_reservation.take()),
+    );
     grpc_response(match call.response_chunks.take() {
         Some(chunks) => ResponseBody::Chunked(Some(frame), Some(Box::new(chunks))),
         None => ResponseBody::Unary(Some(frame), Some(encode_trailers(&Ok(())))),

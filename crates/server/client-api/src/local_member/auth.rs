@@ -76,7 +76,7 @@ impl LoginAuthenticator {
     pub(super) fn token_owner(&self, handle: &MemberHandle, token: &str) -> Option<TokenOwner> {
         match &self.token_provider {
             TokenProvider::Simple => {
-                let user = handle.user_of_token(token)?.as_ref().to_owned();
+                let user = handle.authenticate_simple_token(token)?.as_ref().to_owned();
                 Some(TokenOwner { user, revision: None, is_bound_to_password: true })
             }
             TokenProvider::Jwt(jwt) => verify_jwt_owner(jwt, handle, token),
@@ -261,7 +261,7 @@ impl LocalMember {
             user: name,
             password,
             stored_hash,
-            highest_cost: self.login.max_bcrypt_cost(&auth),
+            max_bcrypt_cost: self.login.max_bcrypt_cost(&auth),
             origin,
             now: self.login.start_time.elapsed(),
         });

@@ -41,7 +41,7 @@ impl MemberClusterApi for LocalMember {
     }
 
     async fn match_indexes(&self) -> Result<Vec<(MemberId, Index)>, Status> {
-        let peers = self.handle.progress().await.map_err(IntoStatus::into_status)?;
+        let peers = self.handle.replication_progress().await.map_err(IntoStatus::into_status)?;
         Ok(peers.into_iter().map(|peer| (peer.id, peer.matched)).collect())
     }
 

@@ -9,8 +9,7 @@ use parking_lot::RwLock;
 
 /// Call counters for one client API version.
 #[derive(Debug, Default)]
-// RENAME VersionCalls=ApiVersionCallCounters
-pub(crate) struct VersionCalls {
+pub(crate) struct ApiVersionCallCounters {
     pub(crate) unary: Counter,
     pub(crate) stream: Counter,
 }
@@ -18,11 +17,11 @@ pub(crate) struct VersionCalls {
 /// Call counters by client API version. Clients control the version string, so the table is
 /// bounded. Once it is full, new versions are counted as `other`.
 #[derive(Debug, Default)]
-pub(crate) struct ClientVersions(RwLock<BTreeMap<String, Arc<VersionCalls>>>);
+pub(crate) struct ClientVersions(RwLock<BTreeMap<String, Arc<ApiVersionCallCounters>>>);
 
 impl ClientVersions {
     /// Returns the counters of a version. Callers should cache them, as each lookup takes a lock.
-    pub(crate) fn get_or_insert(&self, version: &str) -> Arc<VersionCalls> {
+    pub(crate) fn get_or_insert(&self, version: &str) -> Arc<ApiVersionCallCounters> {
         if let Some(calls) = self.0.read().get(version) {
             return Arc::clone(calls);
         }
@@ -34,7 +33,7 @@ impl ClientVersions {
     }
 
     /// Returns all versions and their counters.
-    pub(crate) fn entries(&self) -> Vec<(String, Arc<VersionCalls>)> {
+    pub(crate) fn entries(&self) -> Vec<(String, Arc<ApiVersionCallCounters>)> {
         self.0.read().iter().map(|(name, calls)| (name.clone(), Arc::clone(calls))).collect()
     }
 }

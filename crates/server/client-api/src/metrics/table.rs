@@ -167,7 +167,7 @@ fn report_internal_health<M: MemberApi>(table: &mut MetricsTable, member: &M) {
         "mainstay_contained_panics_total",
         "Total number of internal errors in the archive, KMS, insight or tracing after which the \
          member kept serving.",
-        mainstay_env_os::contained_panics(),
+        mainstay_env_os::contained_panic_count(),
     );
 }
 
@@ -177,7 +177,7 @@ fn report_certificates(table: &mut MetricsTable, expiry: &TlsExpiryTracker) {
         let file = entry.path.display().to_string();
         let labels = vec![
             ("side", entry.side.to_owned()),
-            ("what", entry.material.name().to_owned()),
+            ("what", entry.kind.name().to_owned()),
             ("file", file),
         ];
         MetricSample::Value(labels, entry.expires_at as f64)
@@ -244,7 +244,7 @@ fn report_prefix_quotas<M: MemberApi>(
     table.metric(
         "mainstay_prefix_quota_refusals_total",
         "Total number of writes rejected by a prefix quota.",
-        &registry.prefix_refusals,
+        &registry.prefix_quota_refusals,
     );
 }
 

@@ -24,8 +24,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
     AcceptedConnection, AuthorityFilter, ClientStream, CoalescedWrites, ConnectionAdmission,
     DetectedProtocol, FloodGuard, InFlightCount, ListenerKind, OpenRequest, PingGoAway, PingPolicy,
-    PollTick, RequestBody, ShutdownSignal, TrackedResponse, UnreadBody, configure_http2_limits,
-    is_raft_path, serve_http1, stream_window,
+    PollStartSignal, RequestBody, ShutdownSignal, TrackedResponse, UnreadBody,
+    configure_http2_limits, is_raft_path, serve_http1, stream_window,
 };
 use mainstay_limits::memory::MemoryBudget;
 use mainstay_tls::run_until_revoked;
@@ -130,7 +130,7 @@ async fn run_http2<M: MemberApi>(
     let ping_policy = has_ping_rate_limit
         .then(|| PingPolicy::new(min_ping_interval, context.calls.clone(), goaway.clone()));
 
-    let poll_tick = PollTick::default();
+    let poll_tick = PollStartSignal::default();
     let admission = Rc::clone(&context.admission);
     let guarded_io = FloodGuard::http2(io, Rc::clone(&admission), poll_tick.clone(), ping_policy);
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
@@ -195,7 +195,8 @@ async fn run_http1<M: MemberApi>(
         header_timeout,
         allows_idle_connection,
         async |connection| {
-            drive_connection(connection, &coalesced_io, &PollTick::default(), &shutdown).await
+            drive_connection(connection, &coalesced_io, &PollStartSignal::default(), &shutdown)
+                .await
         },
     );
     let (result, mut io, buffered_input) = connection_future.await;
@@ -352,9 +353,9 @@ async fn route_http_request<M: MemberApi>(
         && is_raft_path(request.uri().path())
         && let Some(raft) = &context.shard.raft
     {
-        context.admission.set_exempt(true);
+        context.admission.set_exempt_from_accounting(true);
         let response = raft.handle(request, &context.client.address).await;
-        context.admission.set_exempt(false);
+        context.admission.set_exempt_from_accounting(false);
         let in_flight_guard = context.shard.raft_responses.enter();
         return response.map(|body| ResponseBody::Raft(body, in_flight_guard));
     }
@@ -439,7 +440,7 @@ where
 async fn drive_connection<C, IO>(
     mut connection: Pin<&mut C>,
     io: &CoalescedWrites<IO>,
-    poll_tick: &PollTick,
+    poll_tick: &PollStartSignal,
     shutdown: &ShutdownSignal,
 ) -> hyper::Result<()>
 where
@@ -509,7 +510,7 @@ mod tests {
             let respond = |_| std::future::ready(Ok::<_, io::Error>(Response::new(body.clone())));
             let io = hyper_util::rt::TokioIo::new(coalesced_io.clone());
             let connection = pin!(http1::Builder::new().serve_connection(io, service_fn(respond)));
-            drive_connection(connection, &coalesced_io, &PollTick::default(), &shutdown)
+            drive_connection(connection, &coalesced_io, &PollStartSignal::default(), &shutdown)
                 .await
                 .expect("serve connection");
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mainstay_audit::AuditLog;
 use mainstay_connections::{
     AcceptLoop, AcceptedConnection, AdmissionControl, CertRejectionHook, DRAIN_TIMEOUT,
-    InFlightCount, KeepaliveConfig, ListenerKind, LocalTask, RaftHttpHandler, ServerListener,
+    Http2Keepalive, InFlightCount, ListenerKind, LocalTask, RaftHttpHandler, ServerListener,
     ShutdownSignal, ShutdownTrigger,
 };
 use mainstay_insight::InsightCollector;
@@ -28,7 +28,7 @@ use tokio::sync::{mpsc, watch};
 use super::shard::Shard;
 use super::shard_context::ShardContext;
 use crate::api::BuildPermits;
-use crate::audit::HandshakeRefusals;
+use crate::audit::HandshakeRefusalRecorder;
 use crate::gateway::Gateway;
 use crate::http::{HttpAccessPolicy, HttpEndpoints};
 use crate::member::MemberApi;
@@ -61,7 +61,7 @@ pub struct ServerConfig {
     /// Maximum number of HTTP/2 streams per connection (`--max-concurrent-streams`).
     pub max_concurrent_streams: u32,
     /// HTTP/2 ping settings from the `--grpc-keepalive-*` flags.
-    pub keepalive: KeepaliveConfig,
+    pub keepalive: Http2Keepalive,
     /// `--raft-write-timeout`: time after which a peer connection is closed if the peer has not
     /// acknowledged written data.
     pub peer_write_timeout: Duration,
@@ -109,7 +109,7 @@ impl Default for ServerConfig {
             expiry: Arc::default(),
             shards: 0,
             max_concurrent_streams: u32::MAX,
-            keepalive: KeepaliveConfig::default(),
+            keepalive: Http2Keepalive::default(),
             peer_write_timeout: Duration::from_secs(5),
             handshake_timeout: Limit::HandshakeSeconds.as_duration(),
             header_timeout: Limit::HeaderSeconds.as_duration(),
@@ -529,7 +529,7 @@ impl<M: MemberApi> ApiServer<M> {
 
 /// Returns a function that records refused handshakes in `audit_log`.
 fn audit_refusal_hook(audit_log: AuditLog) -> CertRejectionHook {
-    let refusal_recorder = HandshakeRefusals::new(audit_log);
+    let refusal_recorder = HandshakeRefusalRecorder::new(audit_log);
     Arc::new(move |listener, remote, reason| {
         refusal_recorder.record(listener == ListenerKind::Peer, remote, reason);
     })

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_connections::{InFlightCount, KeepaliveConfig, RaftHttpHandler, ShutdownSignal};
+use mainstay_connections::{Http2Keepalive, InFlightCount, RaftHttpHandler, ShutdownSignal};
 
 use crate::http::HttpEndpoints;
 use crate::metrics::grpc::GrpcCounters;
@@ -18,7 +18,7 @@ pub(crate) struct ShardContext<M> {
     /// Maximum length of one request message in bytes.
     pub(crate) max_message_bytes: usize,
     pub(crate) max_concurrent_streams: u32,
-    pub(crate) keepalive: KeepaliveConfig,
+    pub(crate) keepalive: Http2Keepalive,
     pub(crate) header_timeout: Duration,
     pub(crate) drain_timeout: Duration,
     pub(crate) shutdown: ShutdownSignal,

@@ -19,7 +19,7 @@ use super::internal_client::{
     range_by_create_revision, request_op, take_first_kv,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
-use crate::api::{RequestMessages, ResponseSink, RpcCall, bytes_with_source};
+use crate::api::{RequestMessages, ResponseSink, RpcCall, bytes_with_owner};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 
@@ -145,7 +145,7 @@ async fn observe<S: Service>(
 /// the watch response that contained `kv`.
 fn encode_leader_response(header: OptionalHeader, kv: KeyValue) -> Bytes {
     let message = LeaderResponse { header, kv: Some(kv) };
-    bytes_with_source(message.encode_to_vec(), message)
+    bytes_with_owner(message.encode_to_vec(), message)
 }
 
 /// Waits for the first key under a prefix that had no keys at `header`'s revision.

@@ -165,7 +165,7 @@ impl<M: MemberApi> Services<M> {
         let exhausted_accounts =
             MemoryAccount::ALL.into_iter().filter(|account| budget.is_under_pressure(*account));
         let find_largest_memory_holder = |account: MemoryAccount| {
-            let (client, bytes) = budget.largest_holder(account)?;
+            let (client, bytes) = budget.largest_consumer(account)?;
             Some(pb::MemoryHolder {
                 account: account.name().to_owned(),
                 client,

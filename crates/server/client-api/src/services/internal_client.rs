@@ -20,7 +20,7 @@ use mainstay_types::prefix_end;
 use mainstay_watch::MessageTail;
 use pb::range_request::{SortOrder, SortTarget};
 
-use crate::api::{ClientConn, Protocol, ResponseSink, RpcCall, bytes_with_source};
+use crate::api::{ClientConn, Protocol, ResponseSink, RpcCall, bytes_with_owner};
 use crate::grpc::{Service, SingleMessage};
 
 /// Makes internal calls on behalf of one caller.
@@ -66,7 +66,7 @@ impl<S: Service> InternalClient<S> {
     fn new_call(&self, rpc: Rpc) -> RpcCall {
         let call =
             RpcCall::new(rpc.method(), self.metadata.clone(), &self.client, Protocol::Converted);
-        RpcCall { is_urgent: self.skips_audit_wait, ..call }
+        RpcCall { skips_audit_wait: self.skips_audit_wait, ..call }
     }
 
     pub(crate) async fn call_unary<A: Message + Default>(
@@ -291,7 +291,7 @@ impl ResponseSink for WatchResponses {
 
         let len = head.len() + tail.remaining();
         let message = head.chain(&mut tail).copy_to_bytes(len);
-        self.0.borrow_mut().push_back(bytes_with_source(message, tail));
+        self.0.borrow_mut().push_back(bytes_with_owner(message, tail));
     }
 }
 

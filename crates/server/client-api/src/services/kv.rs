@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_grpc::{Status, errors};
-use mainstay_limits::memory::Reservation;
+use mainstay_limits::memory::MemoryReservation;
 use mainstay_member_runtime::DiskState;
 use mainstay_mvcc::RangeEstimate;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -39,7 +39,7 @@ struct ReadPoolRangeResult {
     request: Authorized<pb::RangeRequest>,
     /// The output buffer. The response was appended only if it fit in the reserved memory.
     buffer: BytesMut,
-    reservation: Option<Reservation>,
+    reservation: Option<MemoryReservation>,
     response_len: usize,
     key_count: i64,
     start: Instant,
@@ -81,8 +81,9 @@ impl<M: MemberApi> Services<M> {
 
         if fits_on_shard(self.member(), &request, &request) {
             let range_result = self.read_range_on_shard(&request)?;
-            if call.try_reserve(call.response_memory_bytes(encoded_range_len(None, &range_result)))
-            {
+            if call.try_reserve_response_memory(
+                call.response_memory_bytes(encoded_range_len(None, &range_result)),
+            ) {
                 let header = self.header_at(range_result.revision);
                 encode_range(out, Some(&header), &range_result);
                 observation.key_count = range_result.kvs.len() as i64;
@@ -109,7 +110,7 @@ impl<M: MemberApi> Services<M> {
                 return Ok(());
             };
 
-            call.reserve(estimate_read_memory(call, estimate)).await?;
+            call.reserve_response_memory(estimate_read_memory(call, estimate)).await?;
             let permit = if estimate.bytes + estimate.list_bytes >= LARGE_RESPONSE_BYTES as u64 {
                 Arc::clone(&self.0.permits.responses).acquire_owned().await.ok()
             } else {
@@ -121,9 +122,9 @@ impl<M: MemberApi> Services<M> {
             let mut buffer = std::mem::take(out);
             let mut header = self.header_at(0);
             let registry = Arc::clone(&self.0.registry);
-            let reservation = call.reservation.take();
+            let reservation = call.response_reservation.take();
             let reserved_bytes =
-                reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, Reservation::bytes);
+                reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, MemoryReservation::bytes);
             let read_and_encode = move |member: &M| -> Result<ReadPoolRangeResult, Status> {
                 // The job keeps running if the call is canceled, so it owns the permit and the
                 // memory reservation.
@@ -154,7 +155,7 @@ impl<M: MemberApi> Services<M> {
             *out = read_result.buffer;
             observation.key_count = read_result.key_count;
             observation.read_start = Some(read_result.start);
-            call.reservation.set(read_result.reservation);
+            call.response_reservation.set(read_result.reservation);
             if read_result.response_len <= reserved_bytes {
                 return Ok(());
             }
@@ -185,7 +186,7 @@ impl<M: MemberApi> Services<M> {
         call: &RpcCall,
     ) -> Result<RangeResult, Status> {
         loop {
-            call.reserve(estimate_read_memory(call, estimate)).await?;
+            call.reserve_response_memory(estimate_read_memory(call, estimate)).await?;
             let is_small_chunk = request.limit <= SHARD_RANGE_KEYS_MAX
                 && estimate.bytes <= SHARD_RANGE_BYTES_MAX as u64;
             let range_result = if is_small_chunk {
@@ -233,7 +234,7 @@ impl<M: MemberApi> Services<M> {
         let request: pb::PutRequest = decode(request)?;
         observation.set_key("put", &request.key, true);
 
-        self.check_quota(caller, &request, quota::put_cost(&request)).await?;
+        self.check_quota(caller, &request, quota::put_cost_bytes(&request)).await?;
         check::validate_put(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
         self.check_prefix_quotas(&request, |predicate| predicate(&request.key)).await?;
@@ -244,7 +245,7 @@ impl<M: MemberApi> Services<M> {
             &request.key,
             &Bytes::new(),
         );
-        call.reserve(prev_kv_bytes).await?;
+        call.reserve_response_memory(prev_kv_bytes).await?;
 
         let result = self.member().put(request).await;
         if let Ok(response) = &result {
@@ -277,7 +278,7 @@ impl<M: MemberApi> Services<M> {
             &request.key,
             &request.range_end,
         );
-        call.reserve(prev_kv_bytes).await?;
+        call.reserve_response_memory(prev_kv_bytes).await?;
 
         let result = self.member().delete_range(request).await;
         if let Ok(response) = &result
@@ -311,11 +312,11 @@ impl<M: MemberApi> Services<M> {
         } else {
             0
         };
-        call.reserve(decoded_bytes).await?;
+        call.reserve_response_memory(decoded_bytes).await?;
         let request = nested::decode_txn(request).map_err(decode_error_status)?;
         observation.set_txn(&request);
 
-        self.check_quota(caller, &request, quota::txn_cost(&request)).await?;
+        self.check_quota(caller, &request, quota::txn_cost_bytes(&request)).await?;
         check::validate_txn(&request, self.member().settings().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
 
@@ -327,8 +328,10 @@ impl<M: MemberApi> Services<M> {
                 super::prefix_quota::puts_matching_key(&request, predicate)
             })
             .await?;
-            call.reserve(self.estimate_txn_memory(call, &request, &request).max(decoded_bytes))
-                .await?;
+            call.reserve_response_memory(
+                self.estimate_txn_memory(call, &request, &request).max(decoded_bytes),
+            )
+            .await?;
             (RequestKind::Txn, self.member().txn(request).await)
         };
 
@@ -423,7 +426,7 @@ impl<M: MemberApi> Services<M> {
 
         let mut estimated_bytes = self.estimate_txn_memory(call, &request, &request);
         loop {
-            call.reserve(estimated_bytes).await?;
+            call.reserve_response_memory(estimated_bytes).await?;
             let response = if is_small_txn
                 && estimated_bytes <= call.response_memory_bytes(LARGE_RESPONSE_BYTES)
             {
@@ -588,7 +591,9 @@ impl<M: MemberApi> Services<M> {
                 let header = self.header_at(revision);
                 let message = encode_chunk(Some(&header), &range_result);
                 drop(range_result);
-                responses.send(call.client.charge_response(message, call.reservation.take())).await;
+                responses
+                    .send(call.client.charge_response(message, call.response_reservation.take()))
+                    .await;
                 return Ok(());
             };
 
@@ -601,7 +606,9 @@ impl<M: MemberApi> Services<M> {
             keys_per_chunk = (range_result.kvs.len() * target_bytes / message.len())
                 .clamp(1, CHUNK_KEYS_MAX) as i64;
             drop(range_result);
-            responses.send(call.client.charge_response(message, call.reservation.take())).await;
+            responses
+                .send(call.client.charge_response(message, call.response_reservation.take()))
+                .await;
 
             let revision =
                 if chunk_request.revision > 0 { chunk_request.revision } else { revision };

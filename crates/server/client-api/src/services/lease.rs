@@ -27,7 +27,7 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let start = Instant::now();
         let request: pb::LeaseGrantRequest = decode(request)?;
-        self.check_quota(caller, &request, quota::lease_cost()).await?;
+        self.check_quota(caller, &request, quota::lease_cost_bytes()).await?;
         let request = self.authorize(caller, request).await?;
 
         let result = self.member().lease_grant(request).await;
@@ -173,8 +173,13 @@ impl<M: MemberApi> Services<M> {
                 .await?
                 .keys)
         };
-        let result =
-            authz::authorize_renewal(self.member(), &caller, request, keys_from_leader).await;
+        let result = authz::authorize_renewal_with_leader_fallback(
+            self.member(),
+            &caller,
+            request,
+            keys_from_leader,
+        )
+        .await;
         stream_auth.borrow().audit_message(Some(&caller), summarize, result.as_ref().map(drop));
         result
     }

@@ -256,8 +256,9 @@ impl<M: MemberApi> Services<M> {
         let start = Instant::now();
 
         // Reserve memory for the blobs being read and for those buffered in the connection.
-        call.reserve(3 * BLOBS_PER_READ * SNAPSHOT_BLOB_BYTES).await?;
-        let reservation = call.reservation.take().expect("large sizes always get a reservation");
+        call.reserve_response_memory(3 * BLOBS_PER_READ * SNAPSHOT_BLOB_BYTES).await?;
+        let reservation =
+            call.response_reservation.take().expect("large sizes always get a reservation");
 
         let db_snapshot = self.member().snapshot(&request).await?;
         let total_bytes = db_snapshot.len();

@@ -45,7 +45,7 @@ impl<M: MemberApi> Services<M> {
         let Some((prefix, quota_bytes)) = find_exceeded_quota() else { return Ok(()) };
 
         // Log with exponential backoff: on the 1st, 2nd, 4th, 8th rejection, and so on.
-        let rejection_count = self.registry().prefix_refusals.inc() + 1;
+        let rejection_count = self.registry().prefix_quota_refusals.inc() + 1;
         if rejection_count.is_power_of_two() {
             tracing::warn!(
                 prefix,

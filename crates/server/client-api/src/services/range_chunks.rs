@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status};
 use mainstay_limits::Limit;
-use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_mvcc::{RangeChunks, RangeEstimate};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{CHUNKED_RANGE_BYTES_MIN, LARGE_RESPONSE_BYTES, STALL_SECONDS_MAX};
@@ -61,9 +61,11 @@ impl<M: MemberApi> Services<M> {
         let key_list_bytes =
             if is_key_order_scan(&request) { 0 } else { estimate.list_bytes as usize };
         let chunk_bytes = CHUNK_BYTES.max(estimate.pair_bytes as usize);
-        call.reserve(2 * call.response_memory_bytes(chunk_bytes) + key_list_bytes).await?;
-        let reservation =
-            Arc::new(call.reservation.take().expect("large sizes always get a reservation"));
+        call.reserve_response_memory(2 * call.response_memory_bytes(chunk_bytes) + key_list_bytes)
+            .await?;
+        let reservation = Arc::new(
+            call.response_reservation.take().expect("large sizes always get a reservation"),
+        );
 
         let start = Instant::now();
         let plan_read = move |member: &M| (member.start_chunked_range(&request), request);
@@ -111,7 +113,7 @@ struct ChunkReader<M> {
     memory_budget: ClientBudget,
     /// Memory needed to build a chunk, as a multiple of its length.
     memory_factor: usize,
-    reservation: Arc<Reservation>,
+    reservation: Arc<MemoryReservation>,
     /// The last time that the newest view still contained the revision being read.
     view_refresh_time: Instant,
 }
@@ -163,7 +165,7 @@ impl<M: MemberApi> ChunkReader<M> {
             if let Some(reservation) = &remainder_reservation {
                 reservation.set_awaiting_client(true);
             }
-            let chunk = crate::api::bytes_with_source(out, remainder_reservation);
+            let chunk = crate::api::bytes_with_owner(out, remainder_reservation);
             Ok((chunk, Some(chunks).filter(|chunks| chunks.remaining_keys() > 0)))
         };
 
@@ -187,7 +189,7 @@ impl<M: MemberApi> ChunkReader<M> {
         &mut self,
         chunks: &mut RangeChunks,
         sender: &ChunkSender,
-    ) -> Result<Option<Reservation>, Status> {
+    ) -> Result<Option<MemoryReservation>, Status> {
         // Time spent reading a chunk from disk is not the client's fault, so fail only after having
         // waited for the client at least once.
         let mut has_waited = false;
@@ -224,7 +226,7 @@ impl<M: MemberApi> ChunkReader<M> {
 
 /// Marks a memory reservation as waiting for the client when dropped. A guard is needed because the
 /// call may be canceled during a read, while an unsent chunk still holds the reservation.
-struct SetAwaitingClientOnDrop<'a>(&'a Reservation);
+struct SetAwaitingClientOnDrop<'a>(&'a MemoryReservation);
 
 impl Drop for SetAwaitingClientOnDrop<'_> {
     fn drop(&mut self) {

@@ -19,7 +19,7 @@ use bytes::{Bytes, BytesMut};
 use mainstay_connections::reject_excess_call;
 use mainstay_failpoints::fail_delay;
 use mainstay_grpc::{Status, errors};
-use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_member_runtime::WatchCommand;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{self as pb, watch_create_request::FilterType};
@@ -234,7 +234,7 @@ struct WatchedRange {
     key: Bytes,
     end: Bytes,
     /// Charges the watcher to the client's memory budget.
-    _reservation: Reservation,
+    _reservation: MemoryReservation,
 }
 
 impl WatcherPermissions {

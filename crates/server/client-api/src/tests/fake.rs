@@ -62,7 +62,7 @@ pub(super) struct FakeState {
     pub(super) auth: Mutex<Arc<AuthStore>>,
     /// Committed users and roles, which the next linearizable read applies.
     pub(super) committed_auth: Mutex<Option<Arc<AuthStore>>>,
-    /// Users and roles that the next `check_leases` call applies.
+    /// Users and roles that the next `check_lease_key_access` call applies.
     pub(super) auth_after_lease_check: Mutex<Option<Arc<AuthStore>>>,
     /// Maps each valid token to its user name.
     pub(super) tokens: Mutex<BTreeMap<String, String>>,
@@ -333,7 +333,7 @@ impl MemberApi for FakeMember {
         })
     }
 
-    async fn check_leases(
+    async fn check_lease_key_access(
         &self,
         leases: Vec<i64>,
         check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
@@ -347,9 +347,9 @@ impl MemberApi for FakeMember {
             .map_err(IntoStatus::into_status)
     }
 
-    fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
+    fn may_renew_lease(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
         // Lease 2 is unknown, anyone may renew lease 4, and lease 11 has the key `b`. All
-        // other leases are left to `check_leases`.
+        // other leases are left to `check_lease_key_access`.
         let may_write = || self.auth().check_write(user, &"b".into(), &Bytes::new()).is_ok();
         (lease != 2).then_some(lease == 4 || lease == 11 && may_write())
     }

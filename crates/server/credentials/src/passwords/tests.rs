@@ -16,7 +16,7 @@ fn login_attempt<'a>(
     stored_hash: Option<&'a [u8]>,
 ) -> LoginAttempt<'a> {
     let now = Duration::from_secs(1);
-    LoginAttempt { user, password, stored_hash, highest_cost: 4, origin: DEFAULT_ORIGIN, now }
+    LoginAttempt { user, password, stored_hash, max_bcrypt_cost: 4, origin: DEFAULT_ORIGIN, now }
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn failed_login_takes_same_bcrypt_rounds_for_every_user() {
             let rounds_before = hasher.bcrypt_rounds();
             let stored_hash = stored_hash.map(str::as_bytes);
             let wrong_login =
-                LoginAttempt { highest_cost: 8, ..login_attempt(user, "wrong", stored_hash) };
+                LoginAttempt { max_bcrypt_cost: 8, ..login_attempt(user, "wrong", stored_hash) };
             assert_eq!(hasher.check(wrong_login).await, Ok(false), "{user}");
             assert_eq!(hasher.bcrypt_rounds() - rounds_before, 1 << 8, "{user}");
         }

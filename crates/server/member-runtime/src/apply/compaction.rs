@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_apply::AppliedCompaction;
 use mainstay_backend::Batch;
 use mainstay_failpoints::fail_point;
-use mainstay_mvcc::COMPACTION_SLICE_ROWS;
+use mainstay_mvcc::COMPACTION_STEP_ROWS;
 
 use super::{Applier, ApplyResults};
 use crate::request::ProposalResult;
@@ -99,7 +99,7 @@ impl Applier {
 
         fail_point!("compactAfterAcquiredBatchTxLock");
         let max_rows = self.shared.options.compaction_batch;
-        let Some((batch, step)) = self.state_machine.compaction_slice(max_rows) else {
+        let Some((batch, step)) = self.state_machine.run_compaction_step(max_rows) else {
             self.next_compaction_step_at = None;
             self.shared.committer.set_compacting(false);
             return;
@@ -141,7 +141,7 @@ impl Applier {
     /// `--compaction-sleep-interval`, but at least the time allotted to the rows that it deleted.
     fn compaction_step_interval(&self, deleted_rows: usize) -> Duration {
         let options = &self.shared.options;
-        let steps_per_batch = options.compaction_batch.div_ceil(COMPACTION_SLICE_ROWS).max(1);
+        let steps_per_batch = options.compaction_batch.div_ceil(COMPACTION_STEP_ROWS).max(1);
         let pause_per_step =
             options.compaction_pause / u32::try_from(steps_per_batch).unwrap_or(u32::MAX);
         let time_per_row =

@@ -111,11 +111,11 @@ impl Consensus {
                     self.feed(RaftInput::SnapshotReady { to, snapshot });
                 }
                 MemberEvent::SnapshotSent { to, ok } => {
-                    self.feed(RaftInput::SnapshotSent { to, ok })
+                    self.feed(RaftInput::SnapshotSent { to, was_delivered: ok })
                 }
                 MemberEvent::LogRead(read, entries) => self.feed(RaftInput::LogRead(read, entries)),
                 MemberEvent::SnapshotFailed { to } => {
-                    self.feed(RaftInput::SnapshotSent { to, ok: false })
+                    self.feed(RaftInput::SnapshotSent { to, was_delivered: false })
                 }
             }
         }
@@ -157,7 +157,7 @@ impl Consensus {
             let follower = message.to;
             match self.outgoing_snapshots.remove(&follower) {
                 Some(db) => self.shared.transport.send_snapshot(message, db),
-                None => self.feed(RaftInput::SnapshotSent { to: follower, ok: false }),
+                None => self.feed(RaftInput::SnapshotSent { to: follower, was_delivered: false }),
             }
         }
     }
@@ -165,7 +165,7 @@ impl Consensus {
     /// Drops prepared snapshots that Raft no longer needs, and reports them as failed.
     pub(super) fn drop_unsent_snapshots(&mut self) {
         while let Some((to, _)) = self.outgoing_snapshots.pop_first() {
-            self.feed(RaftInput::SnapshotSent { to, ok: false });
+            self.feed(RaftInput::SnapshotSent { to, was_delivered: false });
         }
     }
 

@@ -22,8 +22,7 @@ use crate::shared::Shared;
 
 impl MemberHandle {
     /// Returns the archive's data source and settings, or `None` if no archive is configured.
-    // RENAME for_archive=archive_source
-    pub fn for_archive(
+    pub fn archive_source(
         &self,
         interval: Duration,
         retention: Duration,
@@ -33,7 +32,7 @@ impl MemberHandle {
         let apply_options = crate::startup::boot::state_machine_options(&shared.options);
         let settings = ArchiveSettings {
             cluster: shared.identity.cluster,
-            machine: apply_options,
+            state_machine_options: apply_options,
             interval,
             retention,
         };

@@ -29,8 +29,7 @@ impl MemberHandle {
 
     /// Returns the user that a simple token belongs to, and resets the token's TTL. Returns `None`
     /// if the token is unknown or simple tokens are not in use.
-    // RENAME user_of_token=authenticate_simple_token
-    pub fn user_of_token(&self, token: &str) -> Option<Arc<str>> {
+    pub fn authenticate_simple_token(&self, token: &str) -> Option<Arc<str>> {
         let shared = &self.shared;
         shared.tokens.as_ref()?.authenticate(token, shared.clock.now())
     }

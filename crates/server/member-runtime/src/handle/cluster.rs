@@ -132,31 +132,31 @@ impl MemberHandle {
     }
 
     /// Reports that a message or the connection to `peer` was lost.
-    // RENAME unreachable=report_unreachable
-    pub fn unreachable(&self, peer: MemberId) {
+    pub fn report_unreachable(&self, peer: MemberId) {
         // If the queue is full, the report is dropped; the next loss triggers another one.
         let _ = self.send(Command::Unreachable(peer));
     }
 
     /// Reports that the process of `peer` has exited: its host refuses connections and its streams
     /// have closed. If it was the leader, a new one is elected early.
-    // RENAME peer_exited=report_peer_exited
-    pub fn peer_exited(&self, peer: MemberId) {
+    pub fn report_peer_exited(&self, peer: MemberId) {
         // If the queue is full, the election timeout detects the loss as well.
         let _ = self.send(Command::PeerExited(peer));
     }
 
     /// Reports whether a snapshot was delivered to the follower `to`.
-    // RENAME snapshot_sent=report_snapshot_sent
-    pub fn snapshot_sent(&self, to: MemberId, ok: bool) {
+    pub fn report_snapshot_sent(&self, to: MemberId, ok: bool) {
         // Use an event, which is never dropped: Raft sends nothing more to the follower until then.
         self.shared.report_event(MemberEvent::SnapshotSent { to, ok });
     }
 
     /// Returns why this member must not talk to a member of this version, or `None` if it may. A
     /// member that cannot serve without that peer stops with the returned reason.
-    // RENAME version_refusal=peer_rejection_reason
-    pub fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
+    pub fn peer_rejection_reason(
+        &self,
+        member: MemberId,
+        version: ServerVersion,
+    ) -> Option<String> {
         version_fence::check_peer_version(&self.shared, member, version)
     }
 
@@ -171,8 +171,7 @@ impl MemberHandle {
     }
 
     /// Stops this member, because a peer reported that it was removed from the cluster.
-    // RENAME stop_removed=stop_after_removal
-    pub fn stop_removed(&self) {
+    pub fn stop_after_removal(&self) {
         self.shared.stop.set_member_removed();
     }
 
@@ -228,8 +227,7 @@ impl MemberHandle {
     ///
     /// # Errors
     /// Returns `TooManyRequests` if Raft's queue is full, or `Stopped` if the member is stopping.
-    // RENAME progress=replication_progress
-    pub async fn progress(&self) -> Result<Vec<PeerStatus>, RequestError> {
+    pub async fn replication_progress(&self) -> Result<Vec<PeerStatus>, RequestError> {
         let (reply_sender, reply_receiver) = oneshot::channel();
         self.send(Command::Peers { reply_sender })?;
         reply_receiver.await.map_err(|_| RequestError::Stopped)

@@ -192,7 +192,8 @@ impl MemberHandle {
 
     /// Clears all lease checkpoints, before a member that does not support them can become leader.
     pub(crate) async fn clear_lease_checkpoints(&self) -> Result<(), RequestError> {
-        let checkpointed_leases: Vec<LeaseId> = self.lease_table().checkpointed().collect();
+        let checkpointed_leases: Vec<LeaseId> =
+            self.lease_table().checkpointed_lease_ids().collect();
         for ids in checkpointed_leases.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
             self.propose(RequestField::LeaseCheckpoint, &clear_checkpoints_request(ids)).await?;
         }

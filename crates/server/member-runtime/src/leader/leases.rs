@@ -133,7 +133,7 @@ impl LeaseTimers {
 
         // Build the timer outside the lock, because a million leases take about a second.
         let started_at = self.clock.now();
-        let timer = LeaseTimer::promote(self.options, started_at, extension, leases);
+        let timer = LeaseTimer::for_new_leader(self.options, started_at, extension, leases);
 
         let mut state = self.leadership.lock();
         if needs_timer(&state) {

@@ -117,8 +117,7 @@ pub struct DbRequest {
     /// The peers known to the querying member, with their peer URLs.
     pub peers: Vec<(MemberId, Vec<String>)>,
     /// The minimum applied index that the database must have.
-    // RENAME min_index=min_applied_index
-    pub min_index: Index,
+    pub min_applied_index: Index,
     /// Peers that have sent an unusable database. They are tried only as a last resort.
     pub unusable_donors: Vec<MemberId>,
 }

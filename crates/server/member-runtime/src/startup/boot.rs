@@ -28,7 +28,7 @@ use mainstay_wal::{Wal, WalMetadata, WalOptions, WalReplay, snap};
 
 use crate::apply::membership::complete_membership;
 use crate::request::MemberIdentity;
-use crate::startup::error::{BootError, disk_error, is_damage};
+use crate::startup::error::{BootError, disk_error, is_backend_damage};
 use crate::startup::log::{OpenedLog, detect_possible_loss, warn_about_lost_entries};
 use crate::startup::log_trimmer::{LogTrimmer, is_v2_request};
 use crate::startup::{force_new_cluster, lost_log_marker};
@@ -55,8 +55,7 @@ pub struct BootedMember {
     /// The database, shared with the state machine.
     pub backend: Backend,
     /// The replicated state.
-    // RENAME machine=state_machine
-    pub machine: StateMachine,
+    pub state_machine: StateMachine,
     /// The Raft node, initialized from the log.
     pub raft_node: RaftNode,
     /// Index of the last entry applied to the state machine.
@@ -76,8 +75,7 @@ pub trait BootHooks {
     fn adjust_wal_options(&mut self, _options: &mut WalOptions) {}
 
     /// Adjusts the configuration of the Raft node.
-    // RENAME adjust_member_config=adjust_raft_node_config
-    fn adjust_member_config(&mut self, _config: &mut RaftNodeConfig) {}
+    fn adjust_raft_node_config(&mut self, _config: &mut RaftNodeConfig) {}
 
     /// Returns the number of unused bytes at which the database is defragmented during startup.
     /// 0 disables this defragmentation.
@@ -96,8 +94,7 @@ pub trait BootHooks {
     }
 
     /// Called with the state machine if it was loaded from an index checkpoint.
-    // RENAME on_checkpoint_loaded=on_index_checkpoint_loaded
-    fn on_checkpoint_loaded(&mut self, _state_machine: &StateMachine) {}
+    fn on_index_checkpoint_loaded(&mut self, _state_machine: &StateMachine) {}
 }
 
 impl BootHooks for () {}
@@ -240,7 +237,7 @@ pub fn ensure_no_data_without_log(
             // The first startup was interrupted before it created the log.
             Ok(meta) if meta.applied_index.0 == 0 => None,
             Ok(meta) => Some(format!("holds everything up to log entry {}", meta.applied_index)),
-            Err(error) if is_damage(&error) => Some(format!("is damaged ({error})")),
+            Err(error) if is_backend_damage(&error) => Some(format!("is damaged ({error})")),
             Err(error) => return Err(error.into()),
         };
         if let Some(description) = description {
@@ -458,7 +455,7 @@ impl BootContext<'_> {
             |duration: Duration| duration.div_duration_f64(options.tick).round().max(1.0) as u64;
         config.proposal_timeout_ticks = to_ticks(options.request_timeout());
         // The defaults assume 100 ms ticks, so scale them to the configured tick.
-        for default_ticks in [&mut config.read_retry_ticks, &mut config.compaction_hold_ticks] {
+        for default_ticks in [&mut config.read_retry_ticks, &mut config.compaction_pause_ticks] {
             *default_ticks = to_ticks(Duration::from_millis(100 * *default_ticks));
         }
 
@@ -477,7 +474,7 @@ impl BootContext<'_> {
         config.raft.max_inflight_bytes =
             options.limits.backlog.max(config.raft.max_size_per_message);
 
-        self.hooks.adjust_member_config(&mut config);
+        self.hooks.adjust_raft_node_config(&mut config);
         config
     }
 
@@ -523,7 +520,7 @@ impl BootContext<'_> {
             identity,
             wal,
             backend,
-            machine: state_machine,
+            state_machine,
             raft_node,
             applied_index: Index(0),
             is_new: true,
@@ -549,7 +546,7 @@ impl BootContext<'_> {
         let mut state_machine =
             match load_from_index_checkpoint(disk, options, identity, self.seed)? {
                 Some(state_machine) => {
-                    self.hooks.on_checkpoint_loaded(&state_machine);
+                    self.hooks.on_index_checkpoint_loaded(&state_machine);
                     state_machine
                 }
                 None => open_state_machine(disk, options, identity, self.seed)?,
@@ -608,7 +605,7 @@ impl BootContext<'_> {
         }
 
         let last_entry_term = replay.entries.last().map_or(snapshot_term, |entry| entry.term);
-        let lost_promises_until = lost_log_marker::load(
+        let lost_promises_until = lost_log_marker::apply_marker(
             disk,
             options,
             identity,
@@ -622,7 +619,7 @@ impl BootContext<'_> {
         config.raft.applied = applied_index;
         let needs_snapshot = lacks_upgrade_snapshot(&state_machine, &replay.entries);
         config.last_snapshot = snapshot_index;
-        let log = trimmer.compact(InitialRaftLog {
+        let log = trimmer.remove_trimmed_entries(InitialRaftLog {
             snapshot_index,
             snapshot_term,
             entries: replay.entries,
@@ -633,7 +630,7 @@ impl BootContext<'_> {
             identity,
             wal,
             backend,
-            machine: state_machine,
+            state_machine,
             raft_node,
             applied_index,
             is_new: false,
@@ -644,7 +641,7 @@ impl BootContext<'_> {
     fn read_log(&mut self, trimmer: &mut LogTrimmer) -> Result<OpenedLog, BootError> {
         let wal_options = self.wal_options();
         let mut log = OpenedLog::open(self.disk, self.options, wal_options, &mut |entry| {
-            trimmer.trim(entry)
+            trimmer.trim_entry(entry)
         })?;
 
         for snap_file in &log.broken_snap_files {
@@ -774,7 +771,7 @@ fn correct_applied_term(
     let mut known_terms =
         entry_terms.chain(snapshot.map(|snapshot| (snapshot.index, snapshot.term)));
     if let Some((_, term)) = known_terms.find(|(index, _)| *index == state_machine.last_applied().0)
-        && let Some(batch) = state_machine.correct_term(term)
+        && let Some(batch) = state_machine.correct_applied_term(term)
     {
         state_machine.backend().append(batch);
     }
@@ -809,7 +806,7 @@ fn check_applied_index(
     let snapshot_index = snapshot.map(|snapshot| snapshot.index).unwrap_or_default();
     // If the database applied an entry of a later term than the log has at that index, a leader has
     // replaced the log's uncommitted entries. The log is then valid only up to its commit index.
-    let last_index = if mainstay_wal::has_replaced_entry(
+    let last_index = if mainstay_wal::has_stale_entry_at_applied_index(
         entries,
         hard_state.commit,
         (applied_index, applied_term),
@@ -844,7 +841,7 @@ pub(crate) fn state_machine_options(
         lease_ttl_min: options.min_lease_ttl(),
         learners_max: options.learners_max,
         quota: mainstay_apply::quota::Quota::from_flag(options.quota_bytes),
-        persist_checkpoints: options.persist_lease_checkpoints,
+        persist_lease_checkpoints: options.persist_lease_checkpoints,
         // The server authenticates clients, so a database with authentication enabled is allowed.
         allow_auth: true,
     }

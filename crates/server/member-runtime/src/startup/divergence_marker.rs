@@ -20,8 +20,7 @@ fn marker_path(options: &RuntimeOptions) -> PathBuf {
 }
 
 /// Creates the marker durably.
-// RENAME write=write_marker
-pub(crate) fn write(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), BootError> {
+pub(crate) fn write_marker(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), BootError> {
     let path = marker_path(options);
     let create_marker = || {
         let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
@@ -34,8 +33,10 @@ pub(crate) fn write(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), Boo
 }
 
 /// Fails if the marker exists. With `--force-new-cluster`, removes the marker instead.
-// RENAME check=ensure_not_diverged
-pub(crate) fn check(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), BootError> {
+pub(crate) fn ensure_not_diverged(
+    disk: &dyn Disk,
+    options: &RuntimeOptions,
+) -> Result<(), BootError> {
     let path = marker_path(options);
     if disk.metadata(&path).map_err(disk_error("look at", &path))?.is_none() {
         return Ok(());

@@ -109,7 +109,7 @@ impl BootError {
             | BootError::State(
                 StateLoadError::Backend(error) | StateLoadError::Mvcc(MvccError::Backend(error)),
             ) => {
-                is_damage(error)
+                is_backend_damage(error)
                     && !matches!(error, BackendError::Bolt(bolt) if bolt.is_bad_sector())
             }
             BootError::NotRepaired { .. }
@@ -145,8 +145,8 @@ impl BootError {
     pub(crate) fn is_db_damage(&self) -> bool {
         match self {
             BootError::DbMissing(_) | BootError::DbOutdated { .. } => true,
-            BootError::Backend(error) => is_damage(error),
-            BootError::State(StateLoadError::Backend(error)) => is_damage(error),
+            BootError::Backend(error) => is_backend_damage(error),
+            BootError::State(StateLoadError::Backend(error)) => is_backend_damage(error),
             BootError::State(StateLoadError::TooNew { .. } | StateLoadError::AuthEnabled) => false,
             BootError::State(_) => true,
             BootError::Disk { .. }
@@ -163,8 +163,7 @@ impl BootError {
 }
 
 /// Returns whether `error` means that the database is damaged, rather than inaccessible or full.
-// RENAME is_damage=is_backend_damage
-pub(super) fn is_damage(error: &BackendError) -> bool {
+pub(super) fn is_backend_damage(error: &BackendError) -> bool {
     use mainstay_bolt::Error;
     match error {
         BackendError::Bolt(Error::Damaged { .. } | Error::NotBolt { .. }) => true,

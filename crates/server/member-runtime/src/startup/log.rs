@@ -3,7 +3,7 @@
 //! The newest `.snap` file that is recorded in the log is preferred, because up to etcd 3.5 only
 //! its v2 store has the correct membership. etcd 3.7 needs no such file, and 3.8 writes none. If
 //! the log does not continue from any `.snap` file, the log is read from its newest snapshot record
-//! ([`SnapshotMark`]), and the database provides the state.
+//! ([`SnapshotRecord`]), and the database provides the state.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::{Index, Term};
 use mainstay_wal::recovery::LostEntries;
 use mainstay_wal::snap::{self, BrokenSnapFile};
-use mainstay_wal::{SnapshotMark, Wal, WalError, WalOptions, WalReplay};
+use mainstay_wal::{SnapshotRecord, Wal, WalError, WalOptions, WalReplay};
 
 use crate::RuntimeOptions;
 
@@ -54,8 +54,13 @@ impl OpenedLog {
         snapshot = snapshot.or_else(|| restore_record.map(snapshot_from_record));
 
         let start_record = snapshot.as_ref().map(to_snapshot_record).unwrap_or_default();
-        let open_result =
-            Wal::open_trimming(Arc::clone(disk), &wal_dir, &start_record, wal_options, trim);
+        let open_result = Wal::open_and_trim_entries(
+            Arc::clone(disk),
+            &wal_dir,
+            &start_record,
+            wal_options,
+            trim,
+        );
         let newest_record =
             snapshot_records.last().filter(|record| record.index > start_record.index);
         let (wal, replay) = match (open_result, newest_record) {
@@ -69,7 +74,13 @@ impl OpenedLog {
                     "no .snap file of the newest snapshot in the log: starting from its record"
                 );
                 snapshot = Some(snapshot_from_record(newest_record));
-                Wal::open_trimming(Arc::clone(disk), &wal_dir, newest_record, wal_options, trim)?
+                Wal::open_and_trim_entries(
+                    Arc::clone(disk),
+                    &wal_dir,
+                    newest_record,
+                    wal_options,
+                    trim,
+                )?
             }
             (open_result, _) => open_result?,
         };
@@ -92,7 +103,8 @@ pub(crate) fn detect_possible_loss(
     let is_truncated =
         replay.torn_tail.as_ref().is_some_and(|tail| tail.reaches_end_of_file(wal.spare_bytes()));
 
-    let may_have_lost_entries = last_known_index.is_some() || is_truncated || wal.may_lack_end();
+    let may_have_lost_entries =
+        last_known_index.is_some() || is_truncated || wal.may_be_missing_last_segment();
     Ok(may_have_lost_entries.then_some(LostEntries {
         first_index: next_index,
         last_known_index,
@@ -128,8 +140,8 @@ pub(crate) fn read_applied_position(disk: &dyn Disk, options: &RuntimeOptions) -
 }
 
 /// Returns the WAL record that identifies `snapshot`.
-pub(crate) fn to_snapshot_record(snapshot: &Snapshot) -> SnapshotMark {
-    SnapshotMark {
+pub(crate) fn to_snapshot_record(snapshot: &Snapshot) -> SnapshotRecord {
+    SnapshotRecord {
         index: snapshot.index,
         term: snapshot.term,
         conf_state: Some(snapshot.conf_state.clone()),
@@ -137,7 +149,7 @@ pub(crate) fn to_snapshot_record(snapshot: &Snapshot) -> SnapshotMark {
 }
 
 /// Converts a WAL snapshot record into a snapshot without data.
-fn snapshot_from_record(record: &SnapshotMark) -> Snapshot {
+fn snapshot_from_record(record: &SnapshotRecord) -> Snapshot {
     Snapshot {
         index: record.index,
         term: record.term,

@@ -37,8 +37,7 @@ impl LogTrimmer {
         }
     }
 
-    // RENAME trim=trim_entry
-    pub(super) fn trim(&mut self, entry: &mut Entry) {
+    pub(super) fn trim_entry(&mut self, entry: &mut Entry) {
         self.remaining_bytes = self.remaining_bytes.saturating_sub(entry.data.len() as u64);
         if self.remaining_bytes == 0 && entry.index <= self.applied_index && is_key_write(entry) {
             entry.data = Bytes::new();
@@ -47,8 +46,7 @@ impl LogTrimmer {
     }
 
     /// Removes all entries up to and including the last trimmed one from `log`.
-    // RENAME compact=remove_trimmed_entries
-    pub(super) fn compact(&self, mut log: InitialRaftLog) -> InitialRaftLog {
+    pub(super) fn remove_trimmed_entries(&self, mut log: InitialRaftLog) -> InitialRaftLog {
         let trimmed_count =
             log.entries.partition_point(|entry| entry.index <= self.last_trimmed_index);
         if let Some(last_entry) = log.entries.drain(..trimmed_count).next_back() {

@@ -36,8 +36,7 @@ fn marker_path(options: &RuntimeOptions) -> PathBuf {
 }
 
 /// Records that `owner` may have voted or acknowledged entries in any term up to `term`.
-// RENAME write=write_marker
-pub(crate) fn write(
+pub(crate) fn write_marker(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
     owner: MemberIdentity,
@@ -79,8 +78,7 @@ pub fn write_lost_log_marker(
 ///
 /// Also advances `hard_state` past that term, so that any leader of an affected term steps down.
 /// Such a leader may believe that this member has the lost entries, and would never resend them.
-// RENAME load=apply_marker
-pub(crate) fn load(
+pub(crate) fn apply_marker(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
     owner: MemberIdentity,

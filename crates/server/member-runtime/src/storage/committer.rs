@@ -16,7 +16,7 @@ use mainstay_backend::{Backend, BackendError};
 use mainstay_env::{Clock, Disk};
 use mainstay_raft::Snapshot;
 use mainstay_types::MemberId;
-use mainstay_wal::{SnapshotMark, WalError, snap};
+use mainstay_wal::{SnapshotRecord, WalError, snap};
 
 use crate::consensus::events::MemberEvent;
 use crate::hooks::{RuntimeHooks, SafetyStep};
@@ -230,7 +230,7 @@ impl Committer {
             tracing::warn!(why = reason, "failed to save the database page checksums");
             self.checksums_due = Some(now + CHECKSUMS_RETRY_INTERVAL);
         } else if self.checksums_due.is_some_and(|due| due <= now) {
-            let has_saved_checksums = self.backend.retry_checksums();
+            let has_saved_checksums = self.backend.retry_checksum_write();
             self.checksums_due =
                 if has_saved_checksums { None } else { Some(now + CHECKSUMS_RETRY_INTERVAL) };
         }
@@ -242,7 +242,7 @@ impl Committer {
             let error = error.to_string();
             tracing::error!(%error, "failed to commit at shutdown; all entries are safe in the log");
         }
-        self.backend.retry_checksums();
+        self.backend.retry_checksum_write();
     }
 
     fn commit(&self, commands: &CommitQueue) -> Result<(), CommitterError> {
@@ -291,7 +291,7 @@ impl Committer {
 
         self.commit(commands)?;
         let start = self.clock.now();
-        let snapshot_record = SnapshotMark { index, term, conf_state: Some(conf_state.clone()) };
+        let snapshot_record = SnapshotRecord { index, term, conf_state: Some(conf_state.clone()) };
         let snapshot = Snapshot { data, index, term, conf_state };
         if !self.hooks.has_planted_bug(SafetyStep::SaveSnapFile) {
             snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(CommitterError::from_wal)?;
@@ -348,7 +348,7 @@ impl Committer {
         let export = pinned_state.map(|CommittedState { snapshot, reader }| DbExport {
             index: snapshot.index,
             term: snapshot.term,
-            copy: Arc::new(PinnedDb(reader.file_image())),
+            copy: Arc::new(PinnedDb(reader.export_db())),
         });
 
         // Sending fails only if the caller has been cancelled.
@@ -386,7 +386,7 @@ impl Committer {
                 MemberEvent::SnapshotReady {
                     to: follower,
                     snapshot,
-                    db: Arc::new(PinnedDb(reader.file_image())),
+                    db: Arc::new(PinnedDb(reader.export_db())),
                 }
             }
             Err(error) => {
@@ -400,7 +400,7 @@ impl Committer {
 }
 
 /// A database file, pinned by a read transaction.
-struct PinnedDb(mainstay_bolt::FileImage);
+struct PinnedDb(mainstay_bolt::ExportedDbFile);
 
 impl DbCopy for PinnedDb {
     fn len(&self) -> u64 {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use mainstay_failpoints::fail_point;
 use mainstay_raft::WriteId;
 use mainstay_types::Index;
-use mainstay_wal::{SnapshotMark, WalError};
+use mainstay_wal::{SnapshotRecord, WalError};
 use parking_lot::Mutex;
 
 use crate::consensus::raft_lock::RaftLock;
@@ -33,7 +33,7 @@ const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 enum LogCommand {
     Persist { persist: PersistRequest, next_round_at: Option<Duration> },
-    Snapshot { record: SnapshotMark, on_recorded: Box<dyn FnOnce() + Send> },
+    Snapshot { record: SnapshotRecord, on_recorded: Box<dyn FnOnce() + Send> },
     SyncCommitIndex,
     Stop,
 }
@@ -99,7 +99,7 @@ impl LogHandle {
     /// covers, and then calls `on_recorded`.
     pub(crate) fn record_snapshot(
         &self,
-        record: SnapshotMark,
+        record: SnapshotRecord,
         on_recorded: Box<dyn FnOnce() + Send>,
     ) {
         // Snapshots require newly applied entries, so they cannot pile up while the log hangs.

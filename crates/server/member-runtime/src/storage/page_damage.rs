@@ -31,7 +31,7 @@ const LOGGED_PAGES_MAX: usize = 1024;
 pub(crate) fn register_handler(shared: &Arc<Shared>) {
     let weak_shared = Arc::downgrade(shared);
     let reported_pages = Mutex::new(BTreeSet::new());
-    shared.backend.on_damage(Arc::new(move |error| {
+    shared.backend.set_damage_callback(Arc::new(move |error| {
         let Some(shared) = weak_shared.upgrade() else { return };
         if let Error::Damaged { path, page, offset, reason } = error {
             let mut reported_pages = reported_pages.lock();

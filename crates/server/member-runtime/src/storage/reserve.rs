@@ -39,7 +39,7 @@ impl DiskReserve {
     ) -> DiskReserve {
         let reserve = DiskReserve {
             disk: Arc::clone(disk),
-            path: DataDir::from_member_dir(member_dir).reserve(),
+            path: DataDir::from_member_dir(member_dir).disk_reserve_file(),
             configured_bytes,
             file: Mutex::default(),
             len: AtomicU64::new(0),

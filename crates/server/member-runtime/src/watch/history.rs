@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use mainstay_mvcc::{EventHistory, HistoricalEvent, MvccError, View};
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
-use mainstay_watch::{EventBatch, EventKind, HistoryError, HistoryRead, HistorySlice, WatchEvent};
+use mainstay_watch::{EventBatch, EventKind, HistoryChunk, HistoryError, HistoryRead, WatchEvent};
 
 /// Limits the total size of the previous values read for one revision. A single range deletion can
 /// make them as large as the database, and they are read before the response reserves memory.
@@ -80,7 +80,7 @@ pub(crate) trait HistorySource: Send + Sync + 'static {
         &self,
         read: &HistoryRead,
         limiter: PrevValueLimiter,
-    ) -> Result<HistorySlice, HistoryError>;
+    ) -> Result<HistoryChunk, HistoryError>;
 }
 
 /// Reads from the view that is published at the time of the call.
@@ -103,7 +103,7 @@ impl HistorySource for ViewHistory {
         &self,
         read: &HistoryRead,
         mut limiter: PrevValueLimiter,
-    ) -> Result<HistorySlice, HistoryError> {
+    ) -> Result<HistoryChunk, HistoryError> {
         let view = self.0.load_full();
         let to_history_error = |error: MvccError| match error {
             MvccError::Compacted => HistoryError::Compacted(view.compact_revision()),
@@ -118,7 +118,7 @@ impl HistorySource for ViewHistory {
             limiter.add(revision, value).map_err(|error| HistoryError::Failed(error.to_string()))
         };
         let (batches, first_omitted_revision) = group_into_batches(events, read, read_prev_kv)?;
-        Ok(HistorySlice {
+        Ok(HistoryChunk {
             batches: batches.into_iter().map(Arc::new).collect(),
             next_revision: first_omitted_revision.unwrap_or(next_revision),
             view_revision: view.revision(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_limits::memory::MemoryAccount::Responses;
-use mainstay_limits::memory::{ClientBudget, PendingReservation, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryReservation, PendingReservation};
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_watch::{EncodedEvents, ReservedEvents, WatchStreamId};
 
@@ -56,7 +56,7 @@ struct PendingMemoryGrant {
 /// Memory set aside for the next response of a watcher that had to wait.
 struct MemoryGrant {
     watch_id: i64,
-    reservation: Reservation,
+    reservation: MemoryReservation,
     expires_at: Duration,
 }
 
@@ -64,7 +64,7 @@ struct MemoryGrant {
 #[derive(Debug)]
 struct EventsWithReservation {
     events: EncodedEvents,
-    _reservation: Reservation,
+    _reservation: MemoryReservation,
 }
 
 impl ReservedEvents for EventsWithReservation {

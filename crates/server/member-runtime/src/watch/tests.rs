@@ -65,7 +65,7 @@ impl HistorySource for FakeStore {
         Ok(latest_write.map(|batch| batch.events[0].kv.clone()))
     }
 
-    fn read(&self, read: &HistoryRead, _: PrevValueLimiter) -> Result<HistorySlice, HistoryError> {
+    fn read(&self, read: &HistoryRead, _: PrevValueLimiter) -> Result<HistoryChunk, HistoryError> {
         let batches = self.batches.lock();
         let current_revision = batches.len() as i64 + 1;
         let matches_read = |batch: &&Arc<EventBatch>| {
@@ -78,7 +78,7 @@ impl HistorySource for FakeStore {
         if batches.len() > read.revisions_max {
             next_revision = batches.pop().unwrap().revision;
         }
-        Ok(HistorySlice { batches, next_revision, view_revision: current_revision })
+        Ok(HistoryChunk { batches, next_revision, view_revision: current_revision })
     }
 }
 

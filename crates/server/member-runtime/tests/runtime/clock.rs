@@ -31,16 +31,14 @@ struct ThreadStall {
 
 impl ControlledClock {
     /// Blocks the named thread the next time it reads the clock. `None` releases the thread.
-    // RENAME stall=set_stalled_thread
-    pub(crate) fn stall(&self, thread_name: Option<&'static str>) {
+    pub(crate) fn set_stalled_thread(&self, thread_name: Option<&'static str>) {
         *self.stall.lock().expect("lock is not poisoned") =
             ThreadStall { thread_name, is_blocked: false };
         self.stall_changed.notify_all();
     }
 
     /// Returns whether the thread passed to [`ControlledClock::set_stalled_thread`] is now blocked.
-    // RENAME has_stalled=is_thread_stalled
-    pub(crate) fn has_stalled(&self) -> bool {
+    pub(crate) fn is_thread_stalled(&self) -> bool {
         self.stall.lock().expect("lock is not poisoned").is_blocked
     }
 

@@ -104,7 +104,7 @@ fn single_member_fails_reads_of_damaged_page_and_serves_other_keys() {
 
     // Hashes and snapshots fail rather than include the damaged page.
     assert!(handle.view().hash_kv(0).is_err());
-    let snapshot_file = handle.backend().snapshot().reader().file_image();
+    let snapshot_file = handle.backend().snapshot().reader().export_db();
     let mut buf = vec![0; snapshot_file.len() as usize];
     assert!(snapshot_file.read_at(0, &mut buf).is_err());
     drop(snapshot_file);

@@ -86,8 +86,8 @@ fn shutdown_applies_and_commits_queued_entries() {
     });
 
     let shutdown_thread = std::thread::spawn(move || runtime.stop());
-    until("the consensus thread has exited", || block_on(handle.progress()).is_err());
-    clock.stall(None);
+    until("the consensus thread has exited", || block_on(handle.replication_progress()).is_err());
+    clock.set_stalled_thread(None);
     shutdown_thread.join().expect("member stops");
 
     assert!(handle.raft_status().applied.0 >= commit_index);

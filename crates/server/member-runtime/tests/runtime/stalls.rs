@@ -34,9 +34,9 @@ fn put_request(value_len: usize) -> pb::PutRequest {
 
 /// Stalls the apply thread by proposing an entry that is too large to be applied inline.
 pub(crate) fn stall_applier(handle: &MemberHandle, clock: &ControlledClock) {
-    clock.stall(Some("apply"));
+    clock.set_stalled_thread(Some("apply"));
     drop(handle.propose(RequestField::Put, &put_request(300 << 10)));
-    until("the apply thread stalls", || clock.has_stalled());
+    until("the apply thread stalls", || clock.is_thread_stalled());
 }
 
 /// Also checks that the watchdog reports the stalled thread.
@@ -55,7 +55,7 @@ fn stalled_apply_thread_does_not_block_lease_renewal() {
     let is_applier_stuck = || handle.stats().stuck.load().names.contains(&"apply".to_owned());
     until("the watchdog reports the applier", is_applier_stuck);
 
-    clock.stall(None);
+    clock.set_stalled_thread(None);
     until("the applier resumes", || !is_applier_stuck());
     runtime.stop();
 }
@@ -74,7 +74,7 @@ fn stalled_committer_delays_writes_without_rejecting_them() {
     let (runtime, clock) = start_member(&data_dir, limits);
     let handle = runtime.handle();
 
-    clock.stall(Some("committer"));
+    clock.set_stalled_thread(Some("committer"));
     block_on(async {
         let proposals: tokio::task::JoinSet<_> =
             (0..100).map(|_| handle.propose(RequestField::Put, &put_request(PUT_BYTES))).collect();
@@ -90,7 +90,7 @@ fn stalled_committer_delays_writes_without_rejecting_them() {
             "pending rows count toward the quota"
         );
 
-        clock.stall(None);
+        clock.set_stalled_thread(None);
         assert!(writes.await.iter().all(Result::is_ok));
     });
     runtime.stop();

@@ -40,7 +40,7 @@ fn check_sender_version(shared: &TransportState, headers: &HeaderMap) -> Option<
     let version = header_str(headers, &SERVER_VERSION).parse().ok()?;
     match shared.table.load().find(sender_id) {
         Some(peer) => peer.record_version(shared, version),
-        None => shared.local().version_refusal(sender_id, version),
+        None => shared.local_member().version_refusal_reason(sender_id, version),
     }
 }
 

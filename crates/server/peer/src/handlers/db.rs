@@ -59,7 +59,7 @@ pub(super) fn requesting_member<B>(
 ) -> Result<MemberId, Box<Response<RaftBody>>> {
     let sender_id = headers::parse_member_id(header_str(request.headers(), &SERVER_FROM))
         .unwrap_or(MemberId::NONE);
-    if shared.local().is_removed(sender_id) {
+    if shared.local_member().is_removed(sender_id) {
         return Err(Box::new(error_response(StatusCode::GONE, "removed member")));
     }
     if shared.peer(sender_id).is_none() {
@@ -72,7 +72,7 @@ pub(super) fn requesting_member<B>(
 }
 
 fn status_response(shared: &TransportState) -> Response<RaftBody> {
-    let (leader, applied_index) = shared.local().leader_and_applied();
+    let (leader, applied_index) = shared.local_member().leader_and_applied_index();
     let mut response = ok_response(Bytes::new());
     let headers = response.headers_mut();
     headers.insert(DB_LEADER, header_value(leader));
@@ -89,7 +89,7 @@ async fn send_db(
         let reason = "too many members fetch this db; try again";
         return error_response(StatusCode::SERVICE_UNAVAILABLE, reason);
     };
-    let db_export = match shared.local().export_db().await {
+    let db_export = match shared.local_member().export_db().await {
         Ok(db_export) => db_export,
         Err(error) => return error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     };

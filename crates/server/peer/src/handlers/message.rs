@@ -80,7 +80,7 @@ where
     }
 
     let delivery_result = shared.receive(message);
-    shared.local().process_enqueued();
+    shared.local_member().process_enqueued();
     let response = match delivery_result {
         Ok(()) => no_content_response(),
         Err(error @ (DeliveryError::SenderRemoved | DeliveryError::WrongRecipient)) => {

@@ -279,7 +279,7 @@ where
     let (command_sender, command_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     let shared = Arc::clone(shared);
     let writer_task = tokio::task::spawn_blocking(move || {
-        let write_result = write_db_file(&**shared.local(), &message, command_receiver);
+        let write_result = write_db_file(&**shared.local_member(), &message, command_receiver);
         write_result.map(|db_len| SavedSnapshot { shared, db_len, message: Some(message) })
     });
 
@@ -356,7 +356,7 @@ fn deliver_message(
     message: Message,
 ) -> Result<(), Box<Response<RaftBody>>> {
     let result = shared.receive(message);
-    shared.local().process_enqueued();
+    shared.local_member().process_enqueued();
     let response = match result {
         Ok(()) => return Ok(()),
         Err(error @ (DeliveryError::SenderRemoved | DeliveryError::WrongRecipient)) => {

@@ -45,7 +45,7 @@ fn attach_stream<B>(
         return Err(reject(StatusCode::NOT_FOUND, "invalid from"));
     };
 
-    if shared.local().is_removed(sender_id) {
+    if shared.local_member().is_removed(sender_id) {
         tracing::warn!(
             "local-member-id" = %local_id,
             "remote-peer-id-from" = %sender_id,

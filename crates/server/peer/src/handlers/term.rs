@@ -23,7 +23,7 @@ pub(super) async fn handle_request<B>(
 
     let response = match requesting_member(shared, request) {
         Err(rejection) => *rejection,
-        Ok(requester) => match shared.local().term_report().await {
+        Ok(requester) => match shared.local_member().term_report().await {
             Ok(report) => {
                 tracing::info!(
                     "remote-peer-id" = %requester,
@@ -32,7 +32,7 @@ pub(super) async fn handle_request<B>(
                 );
                 ok_response(Bytes::from(term_query::encode_term_report(
                     &report,
-                    shared.local().member(),
+                    shared.local_member().member_id(),
                 )))
             }
             Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),

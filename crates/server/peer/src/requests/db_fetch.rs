@@ -186,11 +186,13 @@ impl DbFetcher<'_> {
 
         for (result, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.peers) {
             match result {
-                Ok(donor) if donor.applied_index >= self.request.min_index => donors.push(donor),
+                Ok(donor) if donor.applied_index >= self.request.min_applied_index => {
+                    donors.push(donor)
+                }
                 Ok(donor) => {
                     are_all_failures_permanent = false;
                     let applied_index = donor.applied_index;
-                    let min_index = self.request.min_index;
+                    let min_index = self.request.min_applied_index;
                     failure_reasons.push(format!(
                         "member {id} has applied {applied_index}, and {min_index} is needed"
                     ));

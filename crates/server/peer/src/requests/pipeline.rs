@@ -42,7 +42,7 @@ pub(crate) async fn run_post_worker(
             Ok(()) => peer.status.activate(),
             Err(failure) => {
                 if matches!(failure, RequestFailure::Unsent(_)) {
-                    shared.return_unsent([message]);
+                    shared.return_unsent_proposals([message]);
                 }
                 let error = io::Error::from(failure);
                 peer.status.deactivate("write", "pipeline", &error.to_string());
@@ -52,7 +52,7 @@ pub(crate) async fn run_post_worker(
         }
 
         if is_snapshot {
-            shared.local().report_snapshot_sent(peer.id, is_success);
+            shared.local_member().report_snapshot_sent(peer.id, is_success);
         }
     }
 }
@@ -116,7 +116,7 @@ pub(crate) fn check_response(
         // A forwarded message keeps its original sender. That sender was removed, not this member.
         (403, body) if message.from != shared.member_id() => body.to_owned(),
         (403, _) => {
-            shared.local().report_removed();
+            shared.local_member().report_removed();
             MEMBER_REMOVED.to_owned()
         }
         (412, INCOMPATIBLE_VERSION) => {

@@ -67,7 +67,7 @@ pub(crate) async fn run_stream_reader(
                         "remote-peer-id" = %remote_id,
                         "the process of the remote peer is gone"
                     );
-                    shared.local().report_peer_exited(peer.id);
+                    shared.local_member().report_peer_exited(peer.id);
                 }
             }
             Ok((connection, body)) => {
@@ -206,7 +206,7 @@ async fn check_response(
 
     let reason = match (status, body.as_str()) {
         (410, _) => {
-            shared.local().report_removed();
+            shared.local_member().report_removed();
             MEMBER_REMOVED.to_owned()
         }
         (404, _) => format!("peer {remote_id} failed to find local node {local_id}"),
@@ -257,7 +257,7 @@ struct StreamReader<'a> {
     peer: &'a Peer,
     decoder: StreamDecoder,
     input: ChunkQueue,
-    memory_reservation: mainstay_limits::memory::Reservation,
+    memory_reservation: mainstay_limits::memory::MemoryReservation,
 }
 
 impl<'a> StreamReader<'a> {
@@ -338,7 +338,7 @@ impl<'a> StreamReader<'a> {
         };
         // Messages that preceded a protocol error are still processed.
         if has_delivered {
-            self.shared.local().process_enqueued();
+            self.shared.local_member().process_enqueued();
         }
         decode_result?;
 

@@ -55,7 +55,7 @@ impl StreamWriter {
 
         if !attachment.unsent_messages.is_empty() {
             shared.report_unreachable(remote_id);
-            shared.return_unsent(attachment.unsent_messages);
+            shared.return_unsent_proposals(attachment.unsent_messages);
         }
         if attachment.has_replaced_stream {
             peer.status.record_stream_closed(StreamDirection::Outgoing);
@@ -181,7 +181,7 @@ impl Drop for StreamWriter {
         if !queued_messages.is_empty() || !batched_messages.is_empty() {
             self.peer.stats.sent_failures.inc();
         }
-        self.shared.return_unsent(batched_messages.into_iter().chain(queued_messages));
+        self.shared.return_unsent_proposals(batched_messages.into_iter().chain(queued_messages));
         // Report a loss even if nothing was queued, because written messages may not have arrived.
         self.shared.report_unreachable(remote_id);
     }

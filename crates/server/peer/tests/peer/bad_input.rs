@@ -233,17 +233,17 @@ fn reply_to_unknown_sender_fails_if_its_urls_were_not_stored() {
     let last_sender = MemberId(0x1000 + (2 * PEER_REMOTES_MAX - 1) as u64);
     node.transport
         .send(vec![Message { to: last_sender, ..numbered_message(reply_kind, node, node, 1) }]);
-    node.fake.wait_until(|calls| (calls.unreachable == [last_sender]).then_some(()));
+    node.fake.wait_until(|calls| (calls.unreachable_peers == [last_sender]).then_some(()));
 
     // Invalid URLs cannot be used for replies.
     for urls in ["nonsense", "http://a:1,nonsense", "http://:1"] {
         let headers = [("X-Server-From", "777"), ("X-PeerURLs", urls)];
         send_request(node, "GET", "/raft/stream/message/777", &headers, b"");
     }
-    node.fake.with_calls(|calls| calls.unreachable.clear());
+    node.fake.with_calls(|calls| calls.unreachable_peers.clear());
     node.transport
         .send(vec![Message { to: MemberId(0x777), ..numbered_message(reply_kind, node, node, 1) }]);
-    node.fake.wait_until(|calls| (calls.unreachable == [MemberId(0x777)]).then_some(()));
+    node.fake.wait_until(|calls| (calls.unreachable_peers == [MemberId(0x777)]).then_some(()));
 }
 
 /// Starts a peer that responds to each request with status 200 and `body` as a single chunk.

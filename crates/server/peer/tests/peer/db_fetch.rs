@@ -24,8 +24,12 @@ fn fetch_db_from(
         .expect("start the transport");
 
     let mut received_bytes = Vec::new();
-    let request =
-        DbRequest { identity, peers, min_index: Index(min_index), unusable_donors: Vec::new() };
+    let request = DbRequest {
+        identity,
+        peers,
+        min_applied_index: Index(min_index),
+        unusable_donors: Vec::new(),
+    };
     let result = transport.fetch_db(&request, &mut |bytes| {
         received_bytes.extend_from_slice(bytes);
         Ok(())
@@ -46,7 +50,7 @@ fn other_members(nodes: &[TestNode], local_id: MemberId) -> Vec<(MemberId, Vec<S
 }
 
 fn configure_donor(node: &TestNode, applied_index: u64, leader: u64, db_len: usize) {
-    *node.fake.leader_and_applied.lock() = (MemberId(leader), Index(applied_index));
+    *node.fake.leader_and_applied_index.lock() = (MemberId(leader), Index(applied_index));
     *node.fake.db_export.lock() = Some((MemoryDb::with_len(db_len), Term(6)));
 }
 
@@ -90,7 +94,7 @@ fn db_fetch_error_is_temporary_if_peers_lag_or_are_unreachable() {
     let request = DbRequest {
         identity: LOCAL_IDENTITY,
         peers,
-        min_index: Index(1),
+        min_applied_index: Index(1),
         unusable_donors: Vec::new(),
     };
     let result = transport.fetch_db(&request, &mut |_| Ok(()));
@@ -138,7 +142,7 @@ fn term_query_returns_result_for_every_member() {
 
     let members = vec![Member { id: MemberId(3), name: "m3".into(), ..Member::default() }];
     let expected_report = TermReport { term: Term(8), members };
-    *nodes[0].fake.term.lock() = Some(expected_report.clone());
+    *nodes[0].fake.term_report.lock() = Some(expected_report.clone());
     nodes[3].fake.removed_members.lock().insert(LOCAL_IDENTITY.member);
 
     let reports = transport.query_terms(&TermQuery { identity: LOCAL_IDENTITY, peers });
@@ -169,7 +173,7 @@ fn db_fetch_tries_next_peer_only_if_transfer_has_not_started() {
     for node in &nodes[..2] {
         let bytes = MemoryDb::generate_bytes(3 * PEER_SNAPSHOT_CHUNK_BYTES);
         let db = MemoryDb { bytes, readable_len: 2 * PEER_SNAPSHOT_CHUNK_BYTES as u64 };
-        *node.fake.leader_and_applied.lock() = (MemberId(1), Index(40));
+        *node.fake.leader_and_applied_index.lock() = (MemberId(1), Index(40));
         *node.fake.db_export.lock() = Some((Arc::new(db), Term(6)));
     }
 
@@ -255,7 +259,7 @@ fn db_fetch_rejects_response_from_other_cluster() {
     let request = DbRequest {
         identity: LOCAL_IDENTITY,
         peers,
-        min_index: Index(1),
+        min_applied_index: Index(1),
         unusable_donors: Vec::new(),
     };
     let error = transport.fetch_db(&request, &mut |_| Ok(())).expect_err("the cluster IDs differ");

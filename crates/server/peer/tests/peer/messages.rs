@@ -92,7 +92,7 @@ fn streams_preserve_message_order() {
         leader.fake.take_messages(usize::try_from(MESSAGE_COUNT).expect("the count fits in usize"));
     assert_eq!(sequence_numbers(&responses, MessageKind::AppResp), expected);
 
-    let batch_count = follower.fake.batches.load(Ordering::Relaxed);
+    let batch_count = follower.fake.batch_count.load(Ordering::Relaxed);
     assert!(batch_count < received_messages.len(), "messages were not batched: {batch_count}");
 }
 
@@ -122,7 +122,7 @@ fn transport_reconnects_after_peer_restart() {
     let receiver_id = receiver.id();
 
     let address = receiver.stop();
-    sender.fake.wait_until(|calls| calls.unreachable.contains(&receiver_id).then_some(()));
+    sender.fake.wait_until(|calls| calls.unreachable_peers.contains(&receiver_id).then_some(()));
     // Wait for the disconnect, because the stopping member may have accepted one more connection.
     wait_until(|| sender.transport.connected_for(receiver_id).is_none());
     // The member's host now refuses connections, so its process is reported as exited.
@@ -200,17 +200,17 @@ fn full_send_queue_reports_peer_unreachable() {
         sender.transport.send(messages.collect());
     };
     send_burst(&receiver, PEER_STREAM_QUEUE_MAX * 4);
-    sender.fake.wait_until(|calls| (calls.unreachable == [receiver.id()]).then_some(()));
+    sender.fake.wait_until(|calls| (calls.unreachable_peers == [receiver.id()]).then_some(()));
     let stats = sender.transport.stats().for_peer(receiver.id());
     assert!(stats.sent_failures.get() > 0);
-    sender.fake.with_calls(|calls| calls.unreachable.clear());
+    sender.fake.with_calls(|calls| calls.unreachable_peers.clear());
 
     // Without a stream, the much shorter POST queue overflows.
     receiver.close_listener();
     receiver.update_members(&[receiver.as_member()]);
     wait_until(|| sender.transport.connected_for(receiver.id()).is_none());
     send_burst(&receiver, PEER_PIPELINE_QUEUE_MAX * 4);
-    sender.fake.wait_until(|calls| calls.unreachable.contains(&receiver.id()).then_some(()));
+    sender.fake.wait_until(|calls| calls.unreachable_peers.contains(&receiver.id()).then_some(()));
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn message_to_unknown_member_reports_unreachable() {
     sender.update_members(&[sender.as_member()]);
     let message_to = |id| Message { to: MemberId(id), from: sender.id(), ..Message::default() };
     sender.transport.send(vec![message_to(9), message_to(0), message_to(9)]);
-    sender.fake.wait_until(|calls| (calls.unreachable == [MemberId(9)]).then_some(()));
+    sender.fake.wait_until(|calls| (calls.unreachable_peers == [MemberId(9)]).then_some(()));
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn messages_from_other_cluster_are_rejected() {
     receiver.update_members(&members);
 
     sender.transport.send(vec![numbered_message(MessageKind::Vote, &sender, &receiver, 1)]);
-    sender.fake.wait_until(|calls| calls.unreachable.contains(&receiver.id()).then_some(()));
+    sender.fake.wait_until(|calls| calls.unreachable_peers.contains(&receiver.id()).then_some(()));
     assert_eq!(sender.transport.connected_for(receiver.id()), None);
     assert!(receiver.fake.with_calls(|calls| calls.messages.is_empty()));
     assert!(!sender.fake.with_calls(|calls| calls.is_reported_removed));
@@ -333,7 +333,7 @@ fn transport_defers_membership_until_member_is_attached() {
     transport.update_members(&std::sync::Arc::new(build_membership(&[receiver.as_member()])));
     let vote = Message {
         kind: MessageKind::Vote,
-        from: fake_member.member(),
+        from: fake_member.member_id(),
         to: receiver.id(),
         ..Message::default()
     };
@@ -362,7 +362,7 @@ fn wrong_recipient_error_does_not_stop_sender() {
     let message =
         Message { to: MemberId(3), ..numbered_message(MessageKind::Vote, &sender, &receiver, 1) };
     sender.transport.send(vec![message]);
-    sender.fake.wait_until(|calls| calls.unreachable.contains(&MemberId(3)).then_some(()));
+    sender.fake.wait_until(|calls| calls.unreachable_peers.contains(&MemberId(3)).then_some(()));
     assert!(!sender.fake.with_calls(|calls| calls.is_reported_removed));
     assert!(receiver.fake.with_calls(|calls| calls.messages.is_empty()));
 }

@@ -122,13 +122,13 @@ fn posted_message_without_response_is_not_retried() {
     wait_until(|| stats.sent_bytes.get() >= first_body.len() as u64);
 
     let second_body = send_proposal(2);
-    node.fake.wait_until(|calls| calls.unreachable.contains(&recipient.id()).then_some(()));
+    node.fake.wait_until(|calls| calls.unreachable_peers.contains(&recipient.id()).then_some(()));
 
     let third_body = send_proposal(3);
     assert!(first_body != second_body && second_body != third_body, "a message was sent twice");
     assert!(recording_peer.bodies.try_recv().is_err());
     assert!(
-        node.fake.with_calls(|calls| calls.unsent.is_empty()),
+        node.fake.with_calls(|calls| calls.unsent_proposals.is_empty()),
         "a proposal that may have arrived must not be returned"
     );
 }
@@ -144,7 +144,7 @@ fn proposal_to_unreachable_peer_is_returned_unsent() {
     let proposal = numbered_message(MessageKind::Prop, &node, &recipient, 1);
     node.transport
         .send(vec![numbered_message(MessageKind::Vote, &node, &recipient, 2), proposal.clone()]);
-    let unsent_message = node.fake.wait_until(|calls| calls.unsent.pop());
+    let unsent_message = node.fake.wait_until(|calls| calls.unsent_proposals.pop());
     assert_eq!(unsent_message, proposal, "only the proposal is returned");
 }
 
@@ -167,7 +167,7 @@ fn closed_stream_never_returns_delivered_proposals_as_unsent() {
         messages.iter().map(|message| message.commit.0).collect()
     };
     let delivered_numbers = receiver_member.with_calls(|calls| sequence_numbers(&calls.messages));
-    let unsent_numbers = sender.fake.with_calls(|calls| sequence_numbers(&calls.unsent));
+    let unsent_numbers = sender.fake.with_calls(|calls| sequence_numbers(&calls.unsent_proposals));
     let duplicates: Vec<&u64> =
         unsent_numbers.iter().filter(|number| delivered_numbers.contains(number)).collect();
     assert!(duplicates.is_empty(), "both delivered and returned: {duplicates:?}");
@@ -190,6 +190,6 @@ fn follower_keeps_running_after_forwarding_message_from_removed_member() {
         &leader,
         1,
     )]);
-    follower.fake.wait_until(|calls| calls.unreachable.pop());
+    follower.fake.wait_until(|calls| calls.unreachable_peers.pop());
     assert!(!follower.fake.with_calls(|calls| calls.is_reported_removed));
 }

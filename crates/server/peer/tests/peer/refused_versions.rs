@@ -24,7 +24,8 @@ fn refused_peer_version_blocks_messages_in_both_directions() {
     wait_until(|| node.transport.connected_for(refused_peer.id()).is_none());
 
     node.transport.send(vec![heartbeat(node, refused_peer, 1)]);
-    node.fake.wait_until(|calls| calls.unreachable.contains(&refused_peer.id()).then_some(()));
+    node.fake
+        .wait_until(|calls| calls.unreachable_peers.contains(&refused_peer.id()).then_some(()));
 
     // Between dials, messages are sent as POST requests, which are also refused.
     let stats = refused_peer.transport.stats().for_peer(node.id());

@@ -40,10 +40,8 @@ pub(crate) struct SnapshotReport {
 #[derive(Default)]
 pub(crate) struct RecordedCalls {
     pub(crate) messages: Vec<Message>,
-    // RENAME unsent=unsent_proposals
-    pub(crate) unsent: Vec<Message>,
-    // RENAME unreachable=unreachable_peers
-    pub(crate) unreachable: Vec<MemberId>,
+    pub(crate) unsent_proposals: Vec<Message>,
+    pub(crate) unreachable_peers: Vec<MemberId>,
     pub(crate) exited_peers: Vec<MemberId>,
     pub(crate) snapshots_sent: Vec<SnapshotReport>,
     /// Number of snapshot files whose transfer has started.
@@ -78,18 +76,15 @@ pub(crate) struct FakeMember {
     /// Whether the member rejects messages and snapshot files for lack of space.
     pub(crate) is_full: AtomicBool,
     /// Number of calls to `process_enqueued`.
-    // RENAME batches=batch_count
-    pub(crate) batches: AtomicUsize,
+    pub(crate) batch_count: AtomicUsize,
     /// Whether the member refuses every peer's version.
     pub(crate) refuses_peers: AtomicBool,
     /// The leader and applied index that the member reports.
-    // RENAME leader_and_applied=leader_and_applied_index
-    pub(crate) leader_and_applied: Mutex<(MemberId, Index)>,
+    pub(crate) leader_and_applied_index: Mutex<(MemberId, Index)>,
     /// The database that the member exports, and the term of its last entry.
     pub(crate) db_export: Mutex<Option<(Arc<dyn DbCopy>, Term)>>,
     /// The member's response to a term query.
-    // RENAME term=term_report
-    pub(crate) term: Mutex<Option<TermReport>>,
+    pub(crate) term_report: Mutex<Option<TermReport>>,
 }
 
 impl FakeMember {
@@ -100,11 +95,11 @@ impl FakeMember {
             recorder: Arc::default(),
             removed_members: Mutex::default(),
             is_full: AtomicBool::new(false),
-            batches: AtomicUsize::new(0),
+            batch_count: AtomicUsize::new(0),
             refuses_peers: AtomicBool::new(false),
-            leader_and_applied: Mutex::default(),
+            leader_and_applied_index: Mutex::default(),
             db_export: Mutex::default(),
-            term: Mutex::default(),
+            term_report: Mutex::default(),
         })
     }
 
@@ -148,32 +143,32 @@ fn storage_error(reason: &str) -> DonorError {
 }
 
 impl LocalRaft for FakeMember {
-    fn member(&self) -> MemberId {
+    fn member_id(&self) -> MemberId {
         self.member
     }
 
-    fn cluster(&self) -> ClusterId {
+    fn cluster_id(&self) -> ClusterId {
         self.cluster
     }
 
-    fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
+    fn version_refusal_reason(&self, member: MemberId, version: ServerVersion) -> Option<String> {
         let refuses_peers = self.refuses_peers.load(Ordering::SeqCst);
         refuses_peers.then(|| format!("not with {member}, which runs {version}"))
     }
 
-    fn leader_and_applied(&self) -> (MemberId, Index) {
-        *self.leader_and_applied.lock()
+    fn leader_and_applied_index(&self) -> (MemberId, Index) {
+        *self.leader_and_applied_index.lock()
     }
 
     fn export_db(&self) -> DbExportFuture {
-        let (_, index) = *self.leader_and_applied.lock();
+        let (_, index) = *self.leader_and_applied_index.lock();
         let db_export =
             self.db_export.lock().clone().map(|(copy, term)| DbExport { index, term, copy });
         Box::pin(std::future::ready(db_export.ok_or_else(|| storage_error("it is damaged, too"))))
     }
 
     fn term_report(&self) -> TermReportFuture {
-        let report = self.term.lock().clone();
+        let report = self.term_report.lock().clone();
         Box::pin(std::future::ready(report.ok_or_else(|| storage_error("no quorum"))))
     }
 
@@ -186,19 +181,19 @@ impl LocalRaft for FakeMember {
     }
 
     fn process_enqueued(&self) {
-        self.batches.fetch_add(1, Ordering::Relaxed);
+        self.batch_count.fetch_add(1, Ordering::Relaxed);
     }
 
     fn is_removed(&self, member: MemberId) -> bool {
         self.removed_members.lock().contains(&member)
     }
 
-    fn return_unsent(&self, message: Message) {
-        self.recorder.record(|calls| calls.unsent.push(message));
+    fn return_unsent_proposal(&self, message: Message) {
+        self.recorder.record(|calls| calls.unsent_proposals.push(message));
     }
 
     fn report_unreachable(&self, member: MemberId) {
-        self.recorder.record(|calls| calls.unreachable.push(member));
+        self.recorder.record(|calls| calls.unreachable_peers.push(member));
     }
 
     fn report_peer_exited(&self, member: MemberId) {

@@ -130,7 +130,7 @@ fn stalled_connections_close_after_write_timeout() {
         node.transport.send(vec![message]);
     };
     let count_failures = |calls: &RecordedCalls| {
-        calls.unreachable.iter().filter(|id| **id == recipient.id()).count()
+        calls.unreachable_peers.iter().filter(|id| **id == recipient.id()).count()
     };
 
     let start_time = Instant::now();
@@ -162,7 +162,7 @@ fn snapshot_transfer_ignores_write_timeout() {
         let mut message = numbered_message(MessageKind::App, &node, &recipient, 1);
         message.entries = vec![Entry { data: vec![7; 16 << 20].into(), ..Entry::default() }];
         node.transport.send(vec![message]);
-        node.fake.wait_until(|calls| (calls.unreachable.len() >= attempt).then_some(()));
+        node.fake.wait_until(|calls| (calls.unreachable_peers.len() >= attempt).then_some(()));
     }
 
     let has_finished = node.fake.with_calls(|calls| !calls.snapshots_sent.is_empty());

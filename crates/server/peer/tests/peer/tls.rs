@@ -121,7 +121,7 @@ fn assert_handshake_fails(client: &TestNode, server: &TestNode) {
     let members = [client.as_member(), server.as_member()];
     client.update_members(&members);
     client.transport.send(vec![numbered_message(MessageKind::Vote, client, server, 3)]);
-    client.fake.wait_until(|calls| calls.unreachable.contains(&server.id()).then_some(()));
+    client.fake.wait_until(|calls| calls.unreachable_peers.contains(&server.id()).then_some(()));
     assert_eq!(client.transport.connected_for(server.id()), None);
     assert!(server.fake.with_calls(|calls| calls.messages.is_empty()));
 

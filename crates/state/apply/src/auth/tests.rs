@@ -26,7 +26,7 @@ fn default_options() -> StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     }
 }

@@ -23,7 +23,7 @@ fn default_options() -> StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: false,
     }
 }
@@ -325,7 +325,7 @@ fn compaction_revision_is_validated_and_survives_restart() {
     assert_eq!(compact_at(4).outcome, Err(ApplyError::Compacted));
 
     let mut is_finished = false;
-    while let Some((batch, step)) = fixture.state_machine.compaction_slice(10) {
+    while let Some((batch, step)) = fixture.state_machine.run_compaction_step(10) {
         fixture.state_machine.backend().append(batch);
         is_finished = step.is_finished;
     }

@@ -50,7 +50,7 @@ fn open_with_learner_limit(disk: &SimDisk, learners_max: usize) -> StateMachine 
         lease_ttl_min: 2,
         learners_max,
         quota: Quota::from_flag(0),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: false,
     };
     let disk = Arc::new(disk.clone());

@@ -5,7 +5,7 @@ use std::path::Path;
 use mainstay_env_sim::SimDisk;
 use mainstay_membership::{Membership, V2Snapshot};
 use mainstay_raft::{Entry, EntryKind};
-use mainstay_wal::SnapshotMark;
+use mainstay_wal::SnapshotRecord;
 use serde_json::{Value, json};
 
 use crate::gateway::post;
@@ -89,9 +89,10 @@ fn check_adopted_membership(disk: &SimDisk, membership: &Membership, is_3_5_16: 
     let snapshot = snapshot.expect("the log is long enough to trigger a snapshot");
     let v2_membership = V2Snapshot::parse(&snapshot.data).unwrap().membership;
     let wal_snapshot =
-        SnapshotMark { index: snapshot.index, term: snapshot.term, conf_state: None };
+        SnapshotRecord { index: snapshot.index, term: snapshot.term, conf_state: None };
     let entries_after_snapshot = mainstay_wal::read(disk, wal_dir, &wal_snapshot).unwrap().entries;
-    let all_entries = mainstay_wal::read(disk, wal_dir, &SnapshotMark::default()).unwrap().entries;
+    let all_entries =
+        mainstay_wal::read(disk, wal_dir, &SnapshotRecord::default()).unwrap().entries;
 
     for (v2_membership, entries) in
         [(v2_membership, entries_after_snapshot), (Membership::default(), all_entries)]

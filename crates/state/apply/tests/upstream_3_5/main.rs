@@ -29,7 +29,7 @@ use mainstay_env_sim::SimDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Entry, EntryKind};
 use mainstay_testing::{report_missing, until};
-use mainstay_wal::SnapshotMark;
+use mainstay_wal::SnapshotRecord;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -267,12 +267,12 @@ fn seed_from_env() -> u64 {
 /// Applies the WAL on `disk` to an empty state machine, and calls `on_applied` for each entry.
 fn replay_log(disk: &SimDisk, mut on_applied: impl FnMut(&Entry, AppliedEntry)) -> StateMachine {
     let wal_contents =
-        mainstay_wal::read(disk, Path::new("/wal"), &SnapshotMark::default()).unwrap();
+        mainstay_wal::read(disk, Path::new("/wal"), &SnapshotRecord::default()).unwrap();
     let mut state_machine = open_state_machine(disk);
     for entry in &wal_contents.entries {
         let mut result = state_machine.apply(entry, |_| true).unwrap();
         state_machine.backend().append(result.batch.take().expect("every entry is new"));
-        while let Some((batch, _)) = state_machine.compaction_slice(100) {
+        while let Some((batch, _)) = state_machine.run_compaction_step(100) {
             state_machine.backend().append(batch);
         }
         on_applied(entry, result);
@@ -318,7 +318,7 @@ fn open_state_machine_at(disk: &SimDisk, path: &str) -> StateMachine {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     };
 
@@ -362,14 +362,14 @@ fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
     drop(etcd);
 
     let wal_dir = Path::new("/wal");
-    let wal_contents = mainstay_wal::read(&disk, wal_dir, &SnapshotMark::default()).unwrap();
+    let wal_contents = mainstay_wal::read(&disk, wal_dir, &SnapshotRecord::default()).unwrap();
     let mut state_machine = open_state_machine(&disk);
     let mut remaining_responses = expected_responses.iter();
     let mut expects_readiness_put = true;
     for entry in &wal_contents.entries {
         let result = state_machine.apply(entry, |_| true).unwrap();
         state_machine.backend().append(result.batch.expect("every entry is new"));
-        while let Some((batch, _)) = state_machine.compaction_slice(100) {
+        while let Some((batch, _)) = state_machine.run_compaction_step(100) {
             state_machine.backend().append(batch);
         }
 

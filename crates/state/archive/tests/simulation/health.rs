@@ -29,7 +29,7 @@ fn can_restore_latest(sim: &ArchiveSimulation) -> bool {
     let replay = choose_timeline(&timelines, ReplayTarget::Latest, None)
         .and_then(|timeline| sim.replay(timeline, ReplayTarget::Latest));
     let expected_state = sim.expected_states()[0].values().last().copied();
-    replay.is_ok_and(|replay| Some(fingerprint(replay.machine())) == expected_state)
+    replay.is_ok_and(|replay| Some(fingerprint(replay.state_machine())) == expected_state)
 }
 
 /// Replaces the cluster with one that has a different history, as a restore does.

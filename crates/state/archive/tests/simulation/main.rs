@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_archive::{
-    ArchiveError, BaseName, ReplayError, ReplayProgress, ReplayTarget, Standby, VerificationScope,
-    choose_newest_timeline, choose_timeline, verify,
+    ArchiveError, BaseSnapshotName, ReplayError, ReplayProgress, ReplayTarget, Standby,
+    VerificationScope, choose_newest_timeline, choose_timeline, verify,
 };
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_sim::SimDisk;
@@ -52,7 +52,7 @@ fn run_random_events(sim: &mut ArchiveSimulation, may_lose_wal: bool, may_fork: 
                 .state
                 .lock()
                 .wal
-                .release_to(mainstay_types::Index(u64::MAX))
+                .release_segments_before(mainstay_types::Index(u64::MAX))
                 .expect("the simulated disk does not fail"),
             198 if may_fork && sim.clusters.len() < 3 => {
                 let source_cluster = &sim.clusters[cluster];
@@ -75,7 +75,7 @@ fn run_random_events(sim: &mut ArchiveSimulation, may_lose_wal: bool, may_fork: 
 fn check_replayed_states(sim: &mut ArchiveSimulation) {
     let states = sim.expected_states();
     for timeline in sim.timelines() {
-        let Some(first_base) = timeline.listing.first_base() else { continue };
+        let Some(first_base) = timeline.listing.oldest_replayable_base() else { continue };
         let end = timeline.last_object.bound;
         let mut matching_clusters = (0..states.len()).collect::<Vec<_>>();
         let time = first_base.time + sim.rng.below(end.time.saturating_sub(first_base.time) + 1);
@@ -96,7 +96,7 @@ fn check_replayed_states(sim: &mut ArchiveSimulation) {
             };
 
             let index = replay.checkpoint().index;
-            let state = fingerprint(replay.machine());
+            let state = fingerprint(replay.state_machine());
             matching_clusters.retain(|cluster| states[*cluster].get(&index) == Some(&state));
             let cluster_index =
                 *matching_clusters.first().expect("one history contains all replayed states");
@@ -154,7 +154,7 @@ fn archive_stays_complete_and_never_mixes_histories_under_random_faults() {
                 .find(|timeline| timeline.listing.number == active_positions[0].timeline)
                 .unwrap();
             let replay = sim.replay(timeline, ReplayTarget::Latest).unwrap();
-            assert_eq!(Some(&fingerprint(replay.machine())), states.values().last());
+            assert_eq!(Some(&fingerprint(replay.state_machine())), states.values().last());
         }
     }
 }
@@ -304,7 +304,7 @@ fn standby_keeps_valid_state_across_power_loss_and_catches_up() {
             Standby::new(sim.archive.clone(), disk.clone(), sim.clock.clone(), Path::new("/"))
         };
         let read_state =
-            |standby: &Standby| standby.replay().map(|replay| fingerprint(replay.machine()));
+            |standby: &Standby| standby.replay().map(|replay| fingerprint(replay.state_machine()));
 
         sim.run(2, SECOND);
         let mut standby = start_standby(&sim, &disk);
@@ -359,7 +359,7 @@ fn standby_skips_damaged_log_object_by_loading_next_base_snapshot() {
     sim.add_cluster(Vec::new(), Vec::new(), 1);
     sim.run(100, SECOND);
     standby.step().unwrap();
-    let state = fingerprint(standby.replay().unwrap().machine());
+    let state = fingerprint(standby.replay().unwrap().state_machine());
     assert!(standby.has_conflict() && Some(&state) == sim.expected_states()[0].values().last());
 }
 
@@ -419,7 +419,7 @@ fn failed_verification_triggers_new_base_snapshot() {
     let list_base_snapshots = |sim: &ArchiveSimulation| sim.timelines()[0].listing.bases.clone();
     let (first_base, _) = list_base_snapshots(&sim)[0];
 
-    let stray_name = BaseName { index: 1 << 40, ..first_base }.object_name(1);
+    let stray_name = BaseSnapshotName { index: 1 << 40, ..first_base }.object_name(1);
     sim.store.lock().objects.insert(stray_name.clone(), Default::default());
     sim.run(100, 2 * SECOND);
     assert_eq!(list_base_snapshots(&sim).len(), 2);

@@ -12,7 +12,7 @@ use mainstay_env::{Clock as _, Disk};
 use mainstay_env_sim::{SimClock, SimDisk};
 use mainstay_raft::{ConfState, Entry, HardState};
 use mainstay_types::{ClusterId, Index, MemberId};
-use mainstay_wal::{SnapshotMark, TailReader, Wal, WalMetadata, WalOptions};
+use mainstay_wal::{SnapshotRecord, TailReader, Wal, WalMetadata, WalOptions};
 use parking_lot::Mutex;
 
 pub(crate) const CLUSTER_ID: ClusterId = ClusterId(7);
@@ -24,7 +24,7 @@ pub(crate) fn state_machine_options() -> StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota,
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     }
 }
@@ -141,7 +141,7 @@ impl SimMember {
         let conf_state = Some(ConfState::default());
         state
             .wal
-            .save_snapshot(&SnapshotMark {
+            .save_snapshot(&SnapshotRecord {
                 index: last_entry.index,
                 term: last_entry.term,
                 conf_state,
@@ -180,7 +180,13 @@ impl ArchiveSource for SimMember {
     ) -> Result<Vec<Entry>, ArchiveSourceError> {
         let state = &mut *self.state.lock();
         // A small size limit makes some log objects end between checkpoints.
-        let entries = state.reader.read(&*self.disk, first, last, state.state_machine.last_applied(), max_bytes.min(2000))?;
+        let entries = state.reader.read(
+            &*self.disk,
+            first,
+            last,
+            state.state_machine.last_applied(),
+            max_bytes.min(2000),
+        )?;
 
         let committed_entries = &self.log.lock()[first.0 as usize - 1..][..entries.len()];
         assert_eq!(entries, committed_entries, "the reader returns only committed entries");
@@ -199,7 +205,7 @@ impl ArchiveSource for SimMember {
         let state = self.state.lock();
         state.state_machine.backend().commit().expect("the simulated disk does not fail");
 
-        let image = state.state_machine.backend().snapshot().reader().file_image();
+        let image = state.state_machine.backend().snapshot().reader().export_db();
         let mut bytes = vec![0; image.len() as usize];
         image.read_at(0, &mut bytes).expect("the simulated disk does not fail");
         Ok(DatabaseImage {

@@ -68,7 +68,7 @@ impl ArchiveSimulation {
         let interval = Duration::from_secs(1);
         let settings = ArchiveSettings {
             cluster: CLUSTER_ID,
-            machine: state_machine_options(),
+            state_machine_options: state_machine_options(),
             interval,
             retention,
         };

@@ -38,12 +38,12 @@ fn key_is_attached_to_at_most_one_lease() {
         assert!(table.attach(lease_id(1), key));
     }
     assert!(table.attach(lease_id(2), b"b"));
-    assert_eq!(table.owner(b"b"), Some(lease_id(2)));
+    assert_eq!(table.lease_of_key(b"b"), Some(lease_id(2)));
     assert_eq!(table.keys(lease_id(1)).collect::<Vec<_>>(), [&b"a"[..], b"c"]);
 
     assert_eq!(table.revoke(lease_id(1)).unwrap(), [&b"a"[..], b"c"]);
     assert_eq!(table.revoke(lease_id(1)), None);
-    assert_eq!(table.owner(b"a"), None);
+    assert_eq!(table.lease_of_key(b"a"), None);
 
     assert_eq!(table.detach(b"b"), Some(lease_id(2)));
     assert_eq!(table.detach(b"b"), None);
@@ -63,15 +63,15 @@ fn lease_table_tracks_leases_with_checkpointed_ttl() {
     let to_lease =
         |(raw_id, remaining)| Lease { id: lease_id(raw_id), ttl: 100, remaining_ttl: remaining };
     let mut table = LeaseTable::load(1, rows.map(to_lease));
-    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [lease_id(2), lease_id(3)]);
+    assert_eq!(table.checkpointed_lease_ids().collect::<Vec<_>>(), [lease_id(2), lease_id(3)]);
 
     table.checkpoint(lease_id(1), 7);
     table.checkpoint(lease_id(2), 0);
     assert_eq!(table.checkpoint(lease_id(9), 7), None);
-    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [lease_id(1), lease_id(3)]);
+    assert_eq!(table.checkpointed_lease_ids().collect::<Vec<_>>(), [lease_id(1), lease_id(3)]);
 
     table.revoke(lease_id(1));
-    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [lease_id(3)]);
+    assert_eq!(table.checkpointed_lease_ids().collect::<Vec<_>>(), [lease_id(3)]);
 }
 
 /// Returns the keys that the model has attached to `lease`, in byte order.

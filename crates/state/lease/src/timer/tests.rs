@@ -20,7 +20,7 @@ fn lease_ttl(granted_secs: i64, remaining_secs: i64) -> LeaseTtl {
 #[test]
 fn expired_lease_is_reported_again_until_revoked() {
     let mut timer =
-        LeaseTimer::promote(OPTIONS, at_second(0), Duration::from_secs(1), [lease(1, 10)]);
+        LeaseTimer::for_new_leader(OPTIONS, at_second(0), Duration::from_secs(1), [lease(1, 10)]);
     timer.on_grant(at_second(0), lease(2, 5));
     assert_eq!(timer.expiries(), [(at_second(11), LeaseId(1)), (at_second(5), LeaseId(2))]);
     assert_eq!(timer.time_to_live(at_second(3), LeaseId(1)), Some(lease_ttl(10, 8)));
@@ -44,7 +44,8 @@ fn expired_lease_is_reported_again_until_revoked() {
 
 #[test]
 fn lease_renewal_postpones_expiry_without_growing_queue() {
-    let mut timer = LeaseTimer::promote(OPTIONS, at_second(0), Duration::ZERO, [lease(1, 10)]);
+    let mut timer =
+        LeaseTimer::for_new_leader(OPTIONS, at_second(0), Duration::ZERO, [lease(1, 10)]);
     for second in 0..1000 {
         assert_eq!(timer.renew(at_second(second), LeaseId(1)), LeaseRenewal::Renewed(10));
         assert!(timer.poll_expired(at_second(second), 500).is_empty());
@@ -56,8 +57,12 @@ fn lease_renewal_postpones_expiry_without_growing_queue() {
 
 #[test]
 fn expired_leases_are_returned_in_batches_up_to_limit() {
-    let mut timer =
-        LeaseTimer::promote(OPTIONS, at_second(0), Duration::ZERO, (1..=900).map(|i| lease(i, 1)));
+    let mut timer = LeaseTimer::for_new_leader(
+        OPTIONS,
+        at_second(0),
+        Duration::ZERO,
+        (1..=900).map(|i| lease(i, 1)),
+    );
     assert_eq!(timer.poll_expired(at_second(1), 500).len(), 500);
     assert_eq!(timer.poll_expired(at_second(1), 500).len(), 400);
     assert_eq!(timer.poll_expired(at_second(1), 500).len(), 0);
@@ -65,7 +70,7 @@ fn expired_leases_are_returned_in_batches_up_to_limit() {
 
 #[test]
 fn new_leader_spreads_out_simultaneous_lease_expiries() {
-    let mut timer = LeaseTimer::promote(
+    let mut timer = LeaseTimer::for_new_leader(
         OPTIONS,
         at_second(0),
         Duration::from_secs(1),
@@ -86,8 +91,12 @@ fn new_leader_spreads_out_simultaneous_lease_expiries() {
 
 #[test]
 fn new_leader_does_not_spread_expiries_of_fewer_than_1000_leases() {
-    let timer =
-        LeaseTimer::promote(OPTIONS, at_second(0), Duration::ZERO, (1..=999).map(|i| lease(i, 10)));
+    let timer = LeaseTimer::for_new_leader(
+        OPTIONS,
+        at_second(0),
+        Duration::ZERO,
+        (1..=999).map(|i| lease(i, 10)),
+    );
     assert!(
         timer.leases.values().all(|lease| lease.expiry == at_second(10)),
         "an expiry was moved"
@@ -99,7 +108,7 @@ fn new_leader_counts_down_from_lease_checkpoint() {
     let options =
         LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
     let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining_ttl: 400 };
-    let mut timer = LeaseTimer::promote(
+    let mut timer = LeaseTimer::for_new_leader(
         options,
         at_second(0),
         Duration::ZERO,
@@ -127,7 +136,7 @@ fn new_leader_counts_down_from_lease_checkpoint() {
 fn lease_renewal_clears_ttl_checkpoint_of_previous_leader() {
     // The previous leader created the checkpoint. This leader has checkpoints disabled.
     let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining_ttl: 40 };
-    let mut timer = LeaseTimer::promote(
+    let mut timer = LeaseTimer::for_new_leader(
         OPTIONS,
         at_second(0),
         Duration::ZERO,
@@ -158,7 +167,8 @@ fn lease_renewal_clears_ttl_checkpoint_of_previous_leader() {
 fn lease_renewal_waits_until_in_flight_ttl_checkpoint_is_cleared() {
     let options =
         LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = LeaseTimer::promote(options, at_second(0), Duration::ZERO, [lease(1, 325)]);
+    let mut timer =
+        LeaseTimer::for_new_leader(options, at_second(0), Duration::ZERO, [lease(1, 325)]);
     let id = LeaseId(1);
     assert_eq!(
         timer.poll_due_checkpoints(at_second(300), 10),
@@ -185,7 +195,8 @@ fn lease_renewal_waits_until_in_flight_ttl_checkpoint_is_cleared() {
 fn delayed_lease_checkpoint_is_not_mistaken_for_newer_one() {
     let options =
         LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = LeaseTimer::promote(options, at_second(0), Duration::ZERO, [lease(1, 325)]);
+    let mut timer =
+        LeaseTimer::for_new_leader(options, at_second(0), Duration::ZERO, [lease(1, 325)]);
     let id = LeaseId(1);
     assert_eq!(timer.poll_due_checkpoints(at_second(300), 10).len(), 1);
     assert_eq!(timer.renew(at_second(301), id), LeaseRenewal::ClearCheckpoint(1));
@@ -201,7 +212,8 @@ fn delayed_lease_checkpoint_is_not_mistaken_for_newer_one() {
 fn lost_lease_checkpoint_is_retried_after_interval() {
     let options =
         LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = LeaseTimer::promote(options, at_second(0), Duration::ZERO, [lease(1, 1000)]);
+    let mut timer =
+        LeaseTimer::for_new_leader(options, at_second(0), Duration::ZERO, [lease(1, 1000)]);
     let checkpoints_with_ttl = |remaining_ttl| [TtlCheckpoint { id: LeaseId(1), remaining_ttl }];
     assert_eq!(timer.poll_due_checkpoints(at_second(300), 10), checkpoints_with_ttl(700));
     assert!(timer.poll_due_checkpoints(at_second(599), 10).is_empty());
@@ -225,7 +237,8 @@ fn lost_lease_checkpoint_is_retried_after_interval() {
 fn lease_checkpoint_queue_stays_bounded_across_renewals() {
     let options =
         LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = LeaseTimer::promote(options, at_second(0), Duration::ZERO, [lease(1, 1000)]);
+    let mut timer =
+        LeaseTimer::for_new_leader(options, at_second(0), Duration::ZERO, [lease(1, 1000)]);
 
     let mut checkpoint_count = 0;
     for second in (0..30_000).step_by(50) {
@@ -245,7 +258,8 @@ fn lease_checkpoint_queue_stays_bounded_across_renewals() {
 #[test]
 fn timer_handles_one_million_leases() {
     let leases = (1..=1_000_000).map(|i| lease(i, 60 + i % 600));
-    let mut timer = LeaseTimer::promote(OPTIONS, at_second(0), Duration::from_secs(1), leases);
+    let mut timer =
+        LeaseTimer::for_new_leader(OPTIONS, at_second(0), Duration::from_secs(1), leases);
     assert_eq!(timer.leases.len(), 1_000_000);
 
     for i in (1..=1_000_000).step_by(7) {
@@ -257,7 +271,7 @@ fn timer_handles_one_million_leases() {
 
 #[test]
 fn revoked_leases_do_not_accumulate_in_expiry_queue() {
-    let mut timer = LeaseTimer::promote(OPTIONS, at_second(0), Duration::ZERO, []);
+    let mut timer = LeaseTimer::for_new_leader(OPTIONS, at_second(0), Duration::ZERO, []);
     for i in 1..=100_000 {
         timer.on_grant(at_second(0), lease(i, 1_000_000));
         timer.on_revoke(LeaseId(i));
@@ -269,7 +283,7 @@ fn revoked_leases_do_not_accumulate_in_expiry_queue() {
 fn revoked_leases_do_not_accumulate_in_checkpoint_queue() {
     let options =
         LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = LeaseTimer::promote(options, at_second(0), Duration::ZERO, []);
+    let mut timer = LeaseTimer::for_new_leader(options, at_second(0), Duration::ZERO, []);
     for i in 1..=100_000 {
         timer.on_grant(at_second(0), lease(i, 1_000_000));
         timer.on_revoke(LeaseId(i));
@@ -279,7 +293,8 @@ fn revoked_leases_do_not_accumulate_in_checkpoint_queue() {
 
 #[test]
 fn regranted_lease_id_expires_only_once() {
-    let mut timer = LeaseTimer::promote(OPTIONS, at_second(0), Duration::ZERO, [lease(1, 5)]);
+    let mut timer =
+        LeaseTimer::for_new_leader(OPTIONS, at_second(0), Duration::ZERO, [lease(1, 5)]);
     timer.on_revoke(LeaseId(1));
     timer.on_grant(at_second(1), lease(1, 10));
     assert!(timer.poll_expired(at_second(6), 500).is_empty());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mainstay_backend::Bucket;
-use mainstay_mvcc::COMPACTION_SLICE_ROWS;
+use mainstay_mvcc::COMPACTION_STEP_ROWS;
 use mainstay_types::{LeaseId, Revision};
 
 use crate::support::{new_batch, new_disk, open_store};
@@ -31,8 +31,8 @@ fn compaction_step_is_bounded_even_with_huge_row_limit() {
     store.compact(store.revision(), &mut compact_batch).unwrap();
     let mut step_count = 0;
     let mut deleted_rows = 0;
-    while let Some(step) = store.run_compaction_slice(usize::MAX, &mut new_batch(1_000)) {
-        assert!(step.deleted_rows <= COMPACTION_SLICE_ROWS, "{step:?}");
+    while let Some(step) = store.run_compaction_step(usize::MAX, &mut new_batch(1_000)) {
+        assert!(step.deleted_rows <= COMPACTION_STEP_ROWS, "{step:?}");
         step_count += 1;
         deleted_rows += step.deleted_rows;
     }
@@ -82,7 +82,7 @@ fn compaction_deletes_all_obsolete_rows_in_revision_order() {
         while store.is_compacting() && remaining_steps > 0 {
             remaining_steps -= 1;
             let mut batch = new_batch(index);
-            let step = store.run_compaction_slice(1, &mut batch).unwrap();
+            let step = store.run_compaction_step(1, &mut batch).unwrap();
             assert_eq!(batch.len(), step.deleted_rows + usize::from(step.is_finished));
             assert!(step.deleted_rows <= 1);
             backend.append(batch);

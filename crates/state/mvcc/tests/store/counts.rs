@@ -66,15 +66,17 @@ fn range_estimate_uses_sizes_of_requested_keys_at_requested_revision() {
     };
     for limit in [0, 9, 2_500] {
         let estimates = [
-            view_with_large_values.estimate(&page_request(0, limit)).bytes,
+            view_with_large_values.estimate_range_memory(&page_request(0, limit)).bytes,
             view_with_small_values
-                .estimate(&page_request(view_with_large_values.revision(), limit))
+                .estimate_range_memory(&page_request(view_with_large_values.revision(), limit))
                 .bytes,
         ];
         assert!(
             estimates.iter().all(|bytes| (900_000..1_200_000).contains(bytes)),
             "{estimates:?}"
         );
-        assert!(view_with_small_values.estimate(&page_request(0, limit)).bytes < 100_000);
+        assert!(
+            view_with_small_values.estimate_range_memory(&page_request(0, limit)).bytes < 100_000
+        );
     }
 }

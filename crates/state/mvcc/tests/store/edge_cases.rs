@@ -39,7 +39,7 @@ fn kv_hash_includes_empty_row_written_by_revision_bump() {
     assert!(store.is_compacting());
     for index in 2.. {
         let mut batch = new_batch(index);
-        if store.run_compaction_slice(100, &mut batch).is_none() {
+        if store.run_compaction_step(100, &mut batch).is_none() {
             break;
         }
         backend.append(batch);
@@ -230,7 +230,7 @@ fn kv_hash_of_emptied_store_does_not_depend_on_compaction_progress() {
     let hash_before_step = store.view().hash_kv(0).unwrap();
 
     let mut step_batch = new_batch(6);
-    store.run_compaction_slice(100, &mut step_batch);
+    store.run_compaction_step(100, &mut step_batch);
     backend.append(step_batch);
     let hash_after_step = store.view().hash_kv(0).unwrap();
 

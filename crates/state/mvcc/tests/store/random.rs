@@ -60,7 +60,7 @@ impl StoreSimulation {
             28 => self.compact_at_random_revision(&mut batch),
             29..=32 => {
                 let limit = 1 + self.rng.below(60) as usize;
-                self.store.run_compaction_slice(limit, &mut batch);
+                self.store.run_compaction_step(limit, &mut batch);
             }
             33 | 34 => {
                 self.backend.commit().unwrap();

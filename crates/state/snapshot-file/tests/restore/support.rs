@@ -18,7 +18,7 @@ use mainstay_snapshot_file::{
     InitialMembers, RestoreEvent, RestoreOptions, RestoreSummary, SnapshotFileError, restore,
 };
 use mainstay_types::{Index, MemberId, Revision, Term};
-use mainstay_wal::{SnapshotMark, WalOptions, snap};
+use mainstay_wal::{SnapshotRecord, WalOptions, snap};
 use sha2::{Digest as _, Sha256};
 
 pub(crate) const SNAPSHOT_PATH: &str = "/backup/s.db";
@@ -85,7 +85,7 @@ impl SampleSnapshot {
         let options = mainstay_bolt::BoltOptions { page_size: 1024, no_sync: true };
         write_compacted(&reader, &*disk, Path::new("/small"), options).unwrap();
 
-        let image = BoltReader::open(&*disk, Path::new("/small")).unwrap().file_image();
+        let image = BoltReader::open(&*disk, Path::new("/small")).unwrap().export_db();
         let mut bytes = vec![0; image.len() as usize];
         image.read_at(0, &mut bytes).unwrap();
         bytes
@@ -204,7 +204,7 @@ pub(crate) fn open_restored_db(disk: &SimDisk) -> StateMachine {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     };
     StateMachine::open(Arc::new(disk.clone()), &path, BackendOptions::default(), options)
@@ -217,7 +217,7 @@ pub(crate) fn assert_restored_wal(disk: &SimDisk, wal_dir: &str, member_count: u
     let [first_record, last_record] = snapshot_records.as_slice() else {
         panic!("expected two snapshots, got {snapshot_records:?}")
     };
-    assert_eq!(*first_record, SnapshotMark::default());
+    assert_eq!(*first_record, SnapshotRecord::default());
     assert_eq!((last_record.index, last_record.term), (Index(member_count), Term(1)));
     let voter_count = last_record.conf_state.as_ref().map(|conf| conf.voters.len() as u64);
     assert_eq!(voter_count, Some(member_count));
@@ -228,7 +228,7 @@ pub(crate) fn assert_restored_wal(disk: &SimDisk, wal_dir: &str, member_count: u
     let snapshot = snapshot.expect("a .snap file");
     assert_eq!(snapshot.index, Index(member_count));
 
-    let replay = mainstay_wal::read(disk, Path::new(wal_dir), &SnapshotMark::default()).unwrap();
+    let replay = mainstay_wal::read(disk, Path::new(wal_dir), &SnapshotRecord::default()).unwrap();
     assert_eq!(replay.entries.len() as u64, member_count);
     assert_eq!(replay.hard_state.commit, Index(member_count));
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use mainstay_types::limits::{WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX};
 
 use super::*;
-use crate::{HistoryError, HistorySlice, WatchEvent};
+use crate::{HistoryChunk, HistoryError, WatchEvent};
 
 /// Test implementation of [`WatchHost`], with an outbox of limited capacity.
 struct TestHost {
@@ -281,7 +281,7 @@ fn progress_request_gets_response_only_if_all_watchers_are_active() {
 fn progress_request_waits_until_hub_reaches_store_revision() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
-    fixture.hub.observe_store(12);
+    fixture.hub.observe_store_revision(12);
     assert_eq!(fixture.create_watcher(|_| ()).revision, 12, "created at the store's revision");
     assert_eq!(fixture.request_progress(), None);
 
@@ -298,7 +298,7 @@ fn later_progress_requests_do_not_delay_first_response() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
     for store_revision in 12..=14 {
-        fixture.hub.observe_store(store_revision);
+        fixture.hub.observe_store_revision(store_revision);
         assert_eq!(fixture.request_progress(), None);
     }
 
@@ -318,14 +318,14 @@ fn later_progress_requests_do_not_delay_first_response() {
 fn progress_request_waits_for_watcher_reading_history() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
-    fixture.hub.observe_store(12);
+    fixture.hub.observe_store_revision(12);
     assert_eq!(fixture.request_progress(), None);
 
     fixture.hub.skip_to(12, &mut fixture.host);
     fixture.run_until_idle();
     let read = fixture.host.reads.pop().unwrap();
     let chunk =
-        HistorySlice { batches: vec![put_batch(13, &["a"])], next_revision: 14, view_revision: 13 };
+        HistoryChunk { batches: vec![put_batch(13, &["a"])], next_revision: 14, view_revision: 13 };
     fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
     fixture.run_until_idle();
     assert_eq!(fixture.next_response().unwrap().events().len(), 1);
@@ -340,10 +340,10 @@ fn progress_request_waits_for_watcher_reading_history() {
 fn progress_request_waits_for_watcher_created_later() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
-    fixture.hub.observe_store(11);
+    fixture.hub.observe_store_revision(11);
     assert_eq!(fixture.request_progress(), None);
 
-    fixture.hub.observe_store(12);
+    fixture.hub.observe_store_revision(12);
     fixture.create_watcher(|_| ());
     fixture.publish_puts(11, &["z"]);
     assert_eq!(fixture.next_response(), None, "the second watcher was created at 12");
@@ -386,9 +386,9 @@ fn revoking_old_watcher_does_not_cancel_new_one_with_same_id() {
     fixture.next_response();
     fixture.create_watcher(|request| request.watch_id = 5);
 
-    fixture.hub.revoke(STREAM, 5, 0, &mut fixture.host);
+    fixture.hub.revoke_watcher(STREAM, 5, 0, &mut fixture.host);
     assert_eq!(fixture.next_response(), None);
-    fixture.hub.revoke(STREAM, 5, 1, &mut fixture.host);
+    fixture.hub.revoke_watcher(STREAM, 5, 1, &mut fixture.host);
     assert_eq!(fixture.next_response(), response(5, 10, WatchResponseBody::Canceled));
 }
 
@@ -494,7 +494,7 @@ fn watcher_catches_up_while_new_revisions_arrive() {
     fixture.publish_puts(11, &["a"]);
     fixture.publish_puts(12, &["ab"]);
     let batches = vec![put_batch(8, &["a", "ab"])];
-    let chunk = HistorySlice { batches, next_revision: 11, view_revision: 10 };
+    let chunk = HistoryChunk { batches, next_revision: 11, view_revision: 10 };
     fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
     fixture.run_until_idle();
     assert!(fixture.host.reads.is_empty(), "the newer revisions are served from memory");

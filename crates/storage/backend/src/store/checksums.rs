@@ -41,7 +41,7 @@ impl BackendInner {
     /// Passes the callback from [`Backend::set_damage_callback`], if any, to the open file.
     pub(super) fn register_damage_callback(&self, bolt: &Bolt) {
         if let Some(callback) = self.damage_callback.get() {
-            bolt.on_damage(Arc::clone(callback));
+            bolt.set_damage_callback(Arc::clone(callback));
         }
     }
 }
@@ -49,8 +49,7 @@ impl BackendInner {
 impl Backend {
     /// Sets the callback for damaged pages, unless one is already set. It runs on the thread that
     /// read the page, receives the same error as that reader, and must not call into the backend.
-    // RENAME on_damage=set_damage_callback
-    pub fn on_damage(&self, callback: DamageCallback) {
+    pub fn set_damage_callback(&self, callback: DamageCallback) {
         // An error means that a callback is already set.
         let _ = self.inner.damage_callback.set(callback);
         if let Some(bolt) = self.inner.writer.lock().as_ref() {
@@ -72,9 +71,8 @@ impl Backend {
     }
 
     /// Retries a failed write of the checksums. Returns whether they are now stored.
-    // RENAME retry_checksums=retry_checksum_write
-    pub fn retry_checksums(&self) -> bool {
-        self.inner.writer.lock().as_mut().is_none_or(|bolt| bolt.retry_checksums())
+    pub fn retry_checksum_write(&self) -> bool {
+        self.inner.writer.lock().as_mut().is_none_or(|bolt| bolt.retry_checksum_write())
     }
 
     /// Returns the page size in bytes.

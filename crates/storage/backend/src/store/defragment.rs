@@ -21,9 +21,8 @@ impl Backend {
     ///
     /// # Errors
     /// Returns `ReplaceFailed` if the database was replaced by a file that could not be opened.
-    // RENAME shrink=start_shrinking
-    pub fn shrink(&self, goal: ShrinkGoal) -> Result<(), BackendError> {
-        self.require_writer(&mut self.inner.writer.lock())?.shrink(goal);
+    pub fn start_shrinking(&self, goal: ShrinkGoal) -> Result<(), BackendError> {
+        self.require_writer(&mut self.inner.writer.lock())?.start_shrinking(goal);
         Ok(())
     }
 
@@ -37,9 +36,8 @@ impl Backend {
 
     /// Estimates the file size in bytes after [`Backend::defragment`]. The estimate is available
     /// only during a shrink pass that merges sparse leaves, once it has traversed the whole tree.
-    // RENAME rewritten_size=estimated_defragmented_size
-    pub fn rewritten_size(&self) -> Option<u64> {
-        self.inner.writer.lock().as_ref()?.rewritten_size()
+    pub fn estimated_defragmented_size(&self) -> Option<u64> {
+        self.inner.writer.lock().as_ref()?.estimated_defragmented_size()
     }
 
     /// Takes the error for the damaged page that aborted the shrink pass, if any. The page stays in

@@ -115,7 +115,7 @@ fn run_with_power_cuts(seed: u64, operation_count: usize, no_sync: bool) -> Cras
             }),
             // Later commits relocate pages, and eventually truncate the file.
             18 => backend
-                .shrink(ShrinkGoal {
+                .start_shrinking(ShrinkGoal {
                     bytes: backend.size_in_use(),
                     pack_leaves: iteration % 2 == 0,
                 })

@@ -203,7 +203,9 @@ fn check_views_under_random_operations(seed: u64) {
             backend.defragment().unwrap();
         } else if choice < 16 {
             let in_use_bytes = backend.size_in_use();
-            backend.shrink(ShrinkGoal { bytes: in_use_bytes, pack_leaves: choice == 13 }).unwrap();
+            backend
+                .start_shrinking(ShrinkGoal { bytes: in_use_bytes, pack_leaves: choice == 13 })
+                .unwrap();
             max_free_bytes = max_free_bytes.max(backend.size() - in_use_bytes);
         } else {
             let batch = generator.next_batch();

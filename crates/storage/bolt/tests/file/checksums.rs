@@ -273,7 +273,7 @@ fn read_export_in_chunks(reader: &BoltReader) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len as usize];
     for offset in (0..len).step_by(700) {
         let end = (offset + 700).min(len);
-        reader.file_image().read_at(offset, &mut bytes[offset as usize..end as usize])?;
+        reader.export_db().read_at(offset, &mut bytes[offset as usize..end as usize])?;
     }
     Ok(bytes)
 }
@@ -282,7 +282,7 @@ fn read_export_in_chunks(reader: &BoltReader) -> Result<Vec<u8>> {
 /// whether any call failed.
 fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, model: &DbModel, iteration: u64) -> bool {
     let mut model = model.clone();
-    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: true });
+    bolt.start_shrinking(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: true });
     let mut rng = SimRng::new(iteration);
     let mut saw_damage = false;
 
@@ -412,7 +412,7 @@ fn exported_db_contains_no_deleted_values() {
     db_only_disk.install(DB_PATH, &read_file(&disk, DB_PATH));
     for reader in [bolt.reader(), open(&db_only_disk).reader()] {
         let mut bytes = vec![0; reader.size() as usize];
-        reader.file_image().read_at(0, &mut bytes).unwrap();
+        reader.export_db().read_at(0, &mut bytes).unwrap();
         assert!(!has_secret(&bytes));
 
         let copy_disk = SimDisk::new(1);
@@ -430,7 +430,7 @@ fn db_export_reports_no_damage_during_concurrent_commits() {
     for _ in 0..gate_or_soak(3, 10) {
         let reader = bolt.reader();
         let expected_state = model.clone();
-        let export = reader.file_image();
+        let export = reader.export_db();
         let mut bytes = vec![0; export.len() as usize];
         for offset in (0..export.len()).step_by(9000) {
             let end = (offset + 9000).min(export.len());
@@ -498,7 +498,10 @@ fn crash_at_any_step_causes_no_false_damage_report() {
         for _ in 0..25 {
             if generator.rng.one_in(4) {
                 let pack_leaves = generator.rng.one_in(2);
-                bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves });
+                bolt.start_shrinking(ShrinkGoal {
+                    bytes: bolt.reader().bytes_in_use(),
+                    pack_leaves,
+                });
             }
             bolt.commit_and_shrink(generator.next_batch(&mut model), 8 << 10).unwrap();
             if generator.rng.one_in(8) {
@@ -614,7 +617,7 @@ fn commit_succeeds_when_checksum_write_fails() {
     assert!(are_checksums_discarded(&open_copy(&disk)), "the checksum file is out of date");
 
     bolt.commit(generator.next_batch(&mut model)).unwrap();
-    assert!(bolt.retry_checksums());
+    assert!(bolt.retry_checksum_write());
     bolt.commit(generator.next_batch(&mut model)).unwrap();
     assert_eq!(bolt.take_checksum_error(), None);
     drop(bolt);
@@ -658,7 +661,7 @@ fn checksum_file_stays_bounded_over_many_commits() {
 fn checksums_stay_valid_after_first_commit_to_exported_db() {
     for commits in [4, 5] {
         let (disk, mut model) = create_sample_db(1, commits);
-        let export = open(&disk).reader().file_image();
+        let export = open(&disk).reader().export_db();
         let mut bytes = vec![0; export.len() as usize];
         export.read_at(0, &mut bytes).unwrap();
 
@@ -670,7 +673,14 @@ fn checksums_stay_valid_after_first_commit_to_exported_db() {
 }
 
 fn open_without_scan(disk: &SimDisk, lineage: Lineage) -> Option<Bolt> {
-    Bolt::resume(disk, Path::new(DB_PATH), options(1024), checksum_location(disk), lineage).unwrap()
+    Bolt::open_without_scan(
+        disk,
+        Path::new(DB_PATH),
+        options(1024),
+        checksum_location(disk),
+        lineage,
+    )
+    .unwrap()
 }
 
 /// After a kill at any step, exactly the pages in use have checksums. This also holds while old
@@ -691,7 +701,10 @@ fn free_list_is_rebuilt_from_checksums_after_kill_at_any_step() {
             snapshots.push(bolt.reader());
             snapshots.retain(|snapshot| (snapshot.txid() + iteration) % 5 != 0);
             if iteration == 6 {
-                bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: true });
+                bolt.start_shrinking(ShrinkGoal {
+                    bytes: bolt.reader().bytes_in_use(),
+                    pack_leaves: true,
+                });
             }
             bolt.commit_and_shrink(generator.next_batch(&mut model), 8 << 10).unwrap();
         }
@@ -785,7 +798,7 @@ fn bad_sector_is_reported_only_for_pages_in_use() {
     }
     drop(bolt);
 
-    let export = open(&disk).reader().file_image();
+    let export = open(&disk).reader().export_db();
     let mut bytes = vec![0; export.len() as usize];
     export.read_at(0, &mut bytes).unwrap();
     drop(export);
@@ -801,11 +814,11 @@ fn bad_sector_is_reported_only_for_pages_in_use() {
     let bolt = open(&disk);
     let report_count = Arc::new(Mutex::new(0));
     let callback_count = Arc::clone(&report_count);
-    bolt.on_damage(Arc::new(move |_| *callback_count.lock().unwrap() += 1));
+    bolt.set_damage_callback(Arc::new(move |_| *callback_count.lock().unwrap() += 1));
     let bucket = bolt.reader().bucket(b"b").unwrap().unwrap();
     assert!(bucket.get_many(&keys).unwrap().iter().all(Option::is_some));
     bucket.for_each_row(&mut |_, _| {}).unwrap();
-    assert!(bolt.reader().file_image().read_at(0, &mut bytes.clone()).is_err());
+    assert!(bolt.reader().export_db().read_at(0, &mut bytes.clone()).is_err());
     assert_eq!(*report_count.lock().unwrap(), 0);
 
     for (offset, _) in pages_with_offsets() {
@@ -840,7 +853,7 @@ fn checksum_file_is_kept_after_successful_write_retry() {
     disk.fail(FailingCall::SyncDir, 1);
     let mut bolt = open(&disk);
     assert!(bolt.take_checksum_error().is_some());
-    assert!(bolt.retry_checksums());
+    assert!(bolt.retry_checksum_write());
 
     bolt.commit(single_row_batch(b"six")).unwrap();
     drop(bolt);

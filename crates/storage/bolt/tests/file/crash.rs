@@ -194,7 +194,7 @@ fn commit_on_full_disk_changes_nothing_and_can_be_retried() {
         let previous_state = model.clone();
         let batch = generator.next_batch(&mut model);
         if generator.rng.one_in(6) {
-            bolt.shrink(ShrinkGoal {
+            bolt.start_shrinking(ShrinkGoal {
                 bytes: bolt.reader().bytes_in_use(),
                 pack_leaves: generator.rng.one_in(2),
             });

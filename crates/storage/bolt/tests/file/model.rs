@@ -143,11 +143,16 @@ fn bucket_scan_during_open_yields_all_rows() {
 
         let mut rows = Vec::new();
         let name = &b"key"[..];
-        bolt =
-            Bolt::open_visiting(&disk, DB_PATH.as_ref(), options(1024), name, &mut |key, value| {
+        bolt = Bolt::open_and_scan_bucket(
+            &disk,
+            DB_PATH.as_ref(),
+            options(1024),
+            name,
+            &mut |key, value| {
                 rows.push((key.to_vec(), value.to_vec()));
-            })
-            .unwrap();
+            },
+        )
+        .unwrap();
 
         let expected_rows: Vec<_> = model
             .get(name)
@@ -175,7 +180,7 @@ fn exported_and_compacted_copies_match_snapshot() {
         bolt.commit(generator.next_batch(&mut model)).unwrap();
     }
 
-    let export = reader.file_image();
+    let export = reader.export_db();
     let mut bytes = vec![0; export.len() as usize + 100];
     let mut offset = 0;
     while offset < export.len() as usize {

@@ -22,7 +22,7 @@ fn randomize_shrink_state(bolt: &mut Bolt, generator: &mut BatchGenerator) -> u6
             let size = bolt.reader().size();
             let used_bytes = bolt.reader().bytes_in_use();
             let bytes = used_bytes + generator.rng.below(size - used_bytes + 1);
-            bolt.shrink(ShrinkGoal { bytes, pack_leaves: generator.rng.one_in(3) });
+            bolt.start_shrinking(ShrinkGoal { bytes, pack_leaves: generator.rng.one_in(3) });
         }
         2 if generator.rng.one_in(3) => bolt.stop_shrinking(),
         _ => {}
@@ -120,9 +120,9 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) -> u64 {
             let (reader, snapshot_state) = snapshots.remove(index);
             assert_eq!(read_all_rows(&reader), snapshot_state, "{context}: a held reader changed");
             assert_eq!(reader.check().unwrap(), [], "{context}");
-            let mut bytes = vec![0; reader.file_image().len() as usize];
+            let mut bytes = vec![0; reader.export_db().len() as usize];
             assert_eq!(
-                reader.file_image().read_at(0, &mut bytes).unwrap(),
+                reader.export_db().read_at(0, &mut bytes).unwrap(),
                 bytes.len(),
                 "{context}"
             );
@@ -272,7 +272,7 @@ fn shrink_reclaims_space_of_deleted_rows() {
     let used_bytes = bolt.reader().bytes_in_use();
     assert!(used_bytes < initial_len / 9, "leaves are too sparse: {used_bytes} of {initial_len}");
 
-    bolt.shrink(ShrinkGoal { bytes: used_bytes + used_bytes / 10, pack_leaves: false });
+    bolt.start_shrinking(ShrinkGoal { bytes: used_bytes + used_bytes / 10, pack_leaves: false });
     let commits = finish_shrinking(&mut bolt);
     assert!(commits < 60, "{commits} commits: no page is moved twice");
 
@@ -302,7 +302,7 @@ fn shrink_with_packing_merges_sparse_leaves() {
     }
 
     let used_bytes = bolt.reader().bytes_in_use();
-    bolt.shrink(ShrinkGoal { bytes: used_bytes, pack_leaves: true });
+    bolt.start_shrinking(ShrinkGoal { bytes: used_bytes, pack_leaves: true });
     finish_shrinking(&mut bolt);
     let packed_bytes = bolt.reader().bytes_in_use();
     assert!(
@@ -320,7 +320,7 @@ fn live_snapshot_blocks_file_truncation_but_not_commits() {
     let snapshot_state = read_all_rows(&bolt.reader());
     delete_rows(&mut bolt, (0..4_000).filter(|n| n % 10 != 0));
 
-    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
+    bolt.start_shrinking(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
     for n in 0..200 {
         let mut batch = WriteBatch::new();
         batch.put(b"key", encode_key(n), Bytes::from_static(b"meanwhile"));
@@ -342,7 +342,7 @@ fn live_snapshot_blocks_file_truncation_but_not_commits() {
 fn shrink_with_live_snapshot(bolt: &mut Bolt, snapshot: &mut BoltReader) -> u64 {
     let mut peak_size = bolt.reader().size();
     let used_bytes = bolt.reader().bytes_in_use();
-    bolt.shrink(ShrinkGoal { bytes: used_bytes + used_bytes / 10, pack_leaves: false });
+    bolt.start_shrinking(ShrinkGoal { bytes: used_bytes + used_bytes / 10, pack_leaves: false });
 
     for _ in 0..1_000 {
         match bolt.shrink_progress().unwrap() {
@@ -407,7 +407,7 @@ fn shrink_finishes_during_writes_despite_unmovable_leaf() {
 
     // The large leaf is beyond the target size, but cannot move: each range of free pages is
     // only a fifth of its length.
-    bolt.shrink(ShrinkGoal { bytes: 3 << 19, pack_leaves: false });
+    bolt.start_shrinking(ShrinkGoal { bytes: 3 << 19, pack_leaves: false });
     let mut is_finished = false;
     for _ in 0..100 {
         // A snapshot of the state before the last commit is always live.
@@ -431,7 +431,7 @@ fn shrink_falls_back_to_free_pages_beyond_target_size() {
     let snapshot = bolt.reader();
     delete_rows(&mut bolt, 0..3_600);
 
-    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
+    bolt.start_shrinking(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
     bolt.commit_and_shrink(WriteBatch::new(), 64 << 10).unwrap();
     assert_eq!(bolt.shrink_progress().unwrap(), ShrinkProgress::Blocked);
     drop(snapshot);
@@ -458,7 +458,7 @@ fn shrink_aborts_with_error_on_damaged_leaf() {
     // Corrupt the id in the header of page 200, a leaf that holds some of the remaining rows.
     disk.flip_bit(DB_PATH, 200 * 4096, 0);
 
-    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
+    bolt.start_shrinking(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
     finish_shrinking(&mut bolt);
     assert!(matches!(bolt.take_shrink_error(), Some(Error::Damaged { page: 200, .. })));
 }

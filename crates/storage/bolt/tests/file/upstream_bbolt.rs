@@ -96,7 +96,7 @@ fn db_files_round_trip_through_upstream_bbolt() {
             for i in 0..12 {
                 if seed % 2 == 1 && i % 4 == 0 {
                     let bytes = bolt.reader().bytes_in_use();
-                    bolt.shrink(ShrinkGoal { bytes, pack_leaves: i == 4 });
+                    bolt.start_shrinking(ShrinkGoal { bytes, pack_leaves: i == 4 });
                 }
                 bolt.commit_and_shrink(generator.next_batch(&mut model), 64 << 10).unwrap();
             }
@@ -163,7 +163,7 @@ fn upstream_nested_buckets_survive_commits_and_shrinking() {
     bolt.commit(batch).unwrap();
     assert_nested_buckets_intact(&bolt.reader());
 
-    bolt.shrink(ShrinkGoal { bytes: 0, pack_leaves: true });
+    bolt.start_shrinking(ShrinkGoal { bytes: 0, pack_leaves: true });
     for _ in 0..8 {
         bolt.commit_and_shrink(WriteBatch::new(), 64 << 10).unwrap();
     }

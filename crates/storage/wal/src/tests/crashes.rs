@@ -14,7 +14,7 @@ use super::support::{
     create_wal, entry, hard_state, open_wal, random_data, segment_size_options, shared_disk,
     snapshot_record, wal_dir,
 };
-use crate::{SnapshotMark, Wal, WalError, WalOptions, exists, valid_snapshots};
+use crate::{SnapshotRecord, Wal, WalError, WalOptions, exists, valid_snapshots};
 
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, sync: true };
 
@@ -34,9 +34,9 @@ struct ExpectedLog {
     synced_state: HardState,
     /// The hard state of the last save.
     newest_state: HardState,
-    snapshot_records: Vec<SnapshotMark>,
+    snapshot_records: Vec<SnapshotRecord>,
     pending_entries: Vec<Entry>,
-    pending_snapshot: Option<SnapshotMark>,
+    pending_snapshot: Option<SnapshotRecord>,
 }
 
 impl ExpectedLog {
@@ -94,7 +94,12 @@ impl ExpectedLog {
 
     /// Cuts the power at disk operation `step` of opening the log, and checks the result. Returns
     /// `false` if the log was open before that step.
-    fn check_power_cut_during_open(&self, disk: &SimDisk, start: &SnapshotMark, step: u64) -> bool {
+    fn check_power_cut_during_open(
+        &self,
+        disk: &SimDisk,
+        start: &SnapshotRecord,
+        step: u64,
+    ) -> bool {
         let interrupted_disk = disk.copy();
         interrupted_disk.cut_power_at(step);
         match open_wal(&interrupted_disk, start, OPTIONS) {
@@ -199,7 +204,7 @@ impl CrashTest {
         let mut wal = create_wal(&self.disk, OPTIONS);
         self.with_expected_log(|expected| {
             expected.is_created = true;
-            expected.snapshot_records = vec![SnapshotMark::default()];
+            expected.snapshot_records = vec![SnapshotRecord::default()];
         });
 
         for _ in 0..operation_count {
@@ -344,7 +349,7 @@ impl CrashTest {
         self.with_expected_log(|expected| expected.pending_snapshot = None);
         self.acknowledge_save();
         self.with_expected_log(|expected| expected.snapshot_records.push(snapshot_record.clone()));
-        wal.release_to(snapshot_record.index)
+        wal.release_segments_before(snapshot_record.index)
     }
 
     fn restart(&mut self, wal: Wal) -> Result<Wal, WalError> {
@@ -402,7 +407,7 @@ fn wal_creation_is_atomic_under_power_cut() {
             for seed in 0..40 {
                 let crashed_disk = disk.crash_with(CrashEffect::ALL[seed as usize % 4], seed);
                 if exists(&crashed_disk, wal_dir()).unwrap() {
-                    drop(open_wal(&crashed_disk, &SnapshotMark::default(), OPTIONS).unwrap());
+                    drop(open_wal(&crashed_disk, &SnapshotRecord::default(), OPTIONS).unwrap());
                 } else {
                     drop(create_wal(&crashed_disk, segment_size_options(4096)));
                 }
@@ -459,7 +464,7 @@ fn crash_while_flushing_queued_saves_leaves_torn_tail() {
 
     let mut torn_count = 0;
     for (context, disk) in std::mem::take(&mut *crashed_disks.lock().unwrap()) {
-        let (_, replay) = open_wal(&disk, &SnapshotMark::default(), OPTIONS)
+        let (_, replay) = open_wal(&disk, &SnapshotRecord::default(), OPTIONS)
             .unwrap_or_else(|error| panic!("{context}: {error}"));
         torn_count += u64::from(replay.torn_tail.is_some());
         assert!(replay.entries.len() as u64 >= saved_count, "{context}");

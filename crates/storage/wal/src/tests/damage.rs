@@ -9,7 +9,7 @@ use super::support::{
     snapshot_record, wal_dir,
 };
 use crate::record::{LENGTH_BYTES, LengthField, Record, WalRecordContent};
-use crate::{SnapshotMark, WalError, WalOptions, WalReplay, read};
+use crate::{SnapshotRecord, WalError, WalOptions, WalReplay, read};
 
 /// The content of the first records of a log.
 struct LogPrefix {
@@ -61,7 +61,7 @@ impl LogFixture {
             offset += length.frame_len() as usize;
         }
 
-        let intact_replay = read(&disk, wal_dir(), &SnapshotMark::default()).unwrap();
+        let intact_replay = read(&disk, wal_dir(), &SnapshotRecord::default()).unwrap();
         let bytes = file_bytes[..offset].to_vec();
         disk.install(&path, &bytes);
         LogFixture { path, bytes, record_offsets, intact_replay }
@@ -72,13 +72,13 @@ impl LogFixture {
     fn replay_bytes(&self, bytes: &[u8]) -> Result<WalReplay, WalError> {
         let disk = SimDisk::new(0);
         disk.install(&self.path, bytes);
-        let read_result = read(&disk, wal_dir(), &SnapshotMark::default());
-        let open_result = open_wal(&disk, &SnapshotMark::default(), WalOptions::default());
+        let read_result = read(&disk, wal_dir(), &SnapshotRecord::default());
+        let open_result = open_wal(&disk, &SnapshotRecord::default(), WalOptions::default());
 
         match (read_result, open_result) {
             (Ok(read_replay), Ok((wal, open_replay))) => {
                 drop(wal);
-                let repaired_replay = read(&disk, wal_dir(), &SnapshotMark::default()).unwrap();
+                let repaired_replay = read(&disk, wal_dir(), &SnapshotRecord::default()).unwrap();
                 assert_eq!(
                     (&repaired_replay.torn_tail, repaired_replay.completed_records),
                     (&None, 0)
@@ -203,7 +203,7 @@ fn replay_detects_bit_flip_or_truncation_in_earlier_segment() {
     }
     wal.close().unwrap();
 
-    let intact_replay = read(&disk, wal_dir(), &SnapshotMark::default()).unwrap();
+    let intact_replay = read(&disk, wal_dir(), &SnapshotRecord::default()).unwrap();
     let mut paths = disk.paths();
     assert!(paths.len() > 2);
     paths.pop();
@@ -212,7 +212,7 @@ fn replay_detects_bit_flip_or_truncation_in_earlier_segment() {
         let bytes = disk.contents(&path).unwrap();
         for offset in 0..bytes.len() as u64 {
             disk.flip_bit(&path, offset, (offset % 8) as u8);
-            match read(&disk, wal_dir(), &SnapshotMark::default()) {
+            match read(&disk, wal_dir(), &SnapshotRecord::default()) {
                 Err(error) => assert!(error.is_corrupt(), "{error}"),
                 Ok(replay) => assert_eq!(replay, intact_replay, "padding: {path} {offset}"),
             }
@@ -222,7 +222,7 @@ fn replay_detects_bit_flip_or_truncation_in_earlier_segment() {
         // Truncate the segment at every byte, including the boundaries between records.
         for len in 0..bytes.len() {
             disk.install(&path, &bytes[..len]);
-            let error = read(&disk, wal_dir(), &SnapshotMark::default()).unwrap_err();
+            let error = read(&disk, wal_dir(), &SnapshotRecord::default()).unwrap_err();
             assert!(error.is_corrupt(), "{error}");
         }
         disk.install(&path, &bytes);
@@ -412,7 +412,7 @@ fn replay_treats_missing_page_in_last_write_as_torn_tail() {
 fn replay_segment(bytes: &[u8]) -> WalReplay {
     let disk = SimDisk::new(0);
     disk.install("/data/member/wal/0000000000000000-0000000000000000.wal", bytes);
-    read(&disk, wal_dir(), &SnapshotMark::default()).unwrap()
+    read(&disk, wal_dir(), &SnapshotRecord::default()).unwrap()
 }
 
 #[test]

@@ -18,7 +18,7 @@ use super::support::{create_wal, open_wal, segment_size_options, wal_dir};
 use crate::record::{
     LENGTH_BYTES, LengthField, Record, RecordEncoder, WalRecordContent, WalRecordKind,
 };
-use crate::{SnapshotMark, Wal, WalOptions, read, snap, valid_snapshots};
+use crate::{SnapshotRecord, Wal, WalOptions, read, snap, valid_snapshots};
 
 const UPSTREAM_SEGMENT: &[u8] = include_bytes!("golden/3.5.16.wal");
 const UPSTREAM_SNAP: &[u8] = include_bytes!("golden/3.5.16.snap");
@@ -117,7 +117,7 @@ fn upstream_log_can_be_opened_and_appended_to() {
     assert_eq!(replay.metadata.member, MemberId(0x6678_8015_7b88_12c8));
 
     wal.save(None, &[super::support::entry(3, 22, "ours")], true).unwrap();
-    let replay = read(&disk, wal_dir(), &SnapshotMark::default()).unwrap();
+    let replay = read(&disk, wal_dir(), &SnapshotRecord::default()).unwrap();
     assert_eq!(replay.entries.len(), 22);
 }
 
@@ -276,7 +276,7 @@ fn upstream_restarts_from_log_rewritten_by_mainstay() {
         assert!(encoded_bytes == bytes, "{path} is written differently");
     }
 
-    let original_replay = read(&upstream_disk, wal_dir(), &SnapshotMark::default()).unwrap();
+    let original_replay = read(&upstream_disk, wal_dir(), &SnapshotRecord::default()).unwrap();
     let put_keys: Vec<_> =
         original_replay.entries.iter().filter_map(|entry| decode_put_key(&entry.data)).collect();
     assert_eq!(put_keys.len(), 25);
@@ -285,7 +285,7 @@ fn upstream_restarts_from_log_rewritten_by_mainstay() {
     // Upstream starts from Mainstay's copy of the log, reads it and appends to it.
     let mainstay_disk = rewrite_log(&upstream_disk);
     assert!(mainstay_disk.paths().len() > 2, "several segments");
-    let rewritten_replay = read(&mainstay_disk, wal_dir(), &SnapshotMark::default()).unwrap();
+    let rewritten_replay = read(&mainstay_disk, wal_dir(), &SnapshotRecord::default()).unwrap();
     assert_eq!(
         (&rewritten_replay.entries, rewritten_replay.hard_state),
         (&original_replay.entries, original_replay.hard_state)

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::support::{create_wal, open_wal, segment_size_options, snapshot_record};
-use crate::{SnapshotMark, Wal};
+use crate::{SnapshotRecord, Wal};
 
 #[derive(Clone, Debug)]
 struct EntrySpec {
@@ -69,7 +69,7 @@ fn check_against_model(operations: &[WalOperation]) {
     let mut wal: Wal = create_wal(&disk, options);
     let mut expected_entries = Vec::<Entry>::new();
     let mut expected_state = HardState::default();
-    let mut snapshot = SnapshotMark::default();
+    let mut snapshot = SnapshotRecord::default();
 
     for (term, operation) in (1..).zip(operations) {
         match operation {
@@ -98,7 +98,7 @@ fn check_against_model(operations: &[WalOperation]) {
                 snapshot =
                     snapshot_record(expected_entries[new_index - 1].term.0, new_index as u64);
                 wal.save_snapshot(&snapshot).unwrap();
-                wal.release_to(snapshot.index).unwrap();
+                wal.release_segments_before(snapshot.index).unwrap();
                 wal.purge(1).unwrap();
             }
             WalOperation::SaveSnapshot(_) => {}

@@ -10,18 +10,18 @@ use mainstay_types::{Index, Term};
 
 use super::support::*;
 use crate::record::RecordEncoder;
-use crate::recovery::{DbPosition, LogContinuation};
+use crate::recovery::{DbPosition, RecoverableLog};
 use crate::zeros::used_len;
 
 const SECTOR_BYTES: usize = 512;
 
-fn read_recoverable_log(disk: &SimDisk, applied_index: u64) -> LogContinuation {
+fn read_recoverable_log(disk: &SimDisk, applied_index: u64) -> RecoverableLog {
     let db = DbPosition { index: Index(applied_index), term: Term(2), is_only_voter: true };
-    LogContinuation::read(disk, wal_dir(), Path::new("/data/member/snap"), db).unwrap()
+    RecoverableLog::read(disk, wal_dir(), Path::new("/data/member/snap"), db).unwrap()
 }
 
-fn recovered_entries(log: &LogContinuation) -> Vec<Entry> {
-    log.new_log(ConfState::default()).unwrap().entries
+fn recovered_entries(log: &RecoverableLog) -> Vec<Entry> {
+    log.build_replacement_log(ConfState::default()).unwrap().entries
 }
 
 /// Saves each value as a separate entry. Returns the entries and the end offset of each save.
@@ -81,11 +81,14 @@ fn log_recovery_keeps_intact_prefix_and_reports_lost_entries() {
 
         let log = read_recoverable_log(&disk, 60);
         let context = format!("iteration {iteration}: {path} at {offset}");
-        assert_eq!(log.check(), Ok(METADATA), "{context}");
+        assert_eq!(log.check_matches_db(), Ok(METADATA), "{context}");
         assert!(entries[60..].starts_with(&recovered_entries(&log)), "{context}");
-        assert_eq!(log.loss().is_none(), log.last_index() == Index(80), "{context}");
-        assert!(log.loss().is_none() || (iteration % 3 != 0 && *path > paths[1]), "{context}");
-        lossless_recoveries += u32::from(log.loss().is_none());
+        assert_eq!(log.lost_entries().is_none(), log.last_index() == Index(80), "{context}");
+        assert!(
+            log.lost_entries().is_none() || (iteration % 3 != 0 && *path > paths[1]),
+            "{context}"
+        );
+        lossless_recoveries += u32::from(log.lost_entries().is_none());
     }
     assert!((2_000..3_000).contains(&lossless_recoveries), "{lossless_recoveries}");
 }
@@ -116,7 +119,10 @@ fn log_recovery_ignores_forged_records_in_torn_write() {
             }
             let log = read_recoverable_log(&disk, applied_index);
             assert_eq!(recovered_entries(&log), [], "{zeroed_ranges:?}");
-            assert!(log.loss().is_none() || log.is_loss_from_dropped_writes(), "{zeroed_ranges:?}");
+            assert!(
+                log.lost_entries().is_none() || log.is_loss_from_dropped_writes(),
+                "{zeroed_ranges:?}"
+            );
         }
     }
 }
@@ -164,8 +170,8 @@ fn log_replacement_survives_power_cut_at_every_step() {
 
     let recover = |disk: &SimDisk| {
         let log = read_recoverable_log(disk, 50);
-        assert!(log.loss().is_none() || log.is_loss_from_dropped_writes());
-        let new_log = log.new_log(ConfState::default()).unwrap();
+        assert!(log.lost_entries().is_none() || log.is_loss_from_dropped_writes());
+        let new_log = log.build_replacement_log(ConfState::default()).unwrap();
         log.replace(disk, wal_dir(), &new_log)
     };
     let recovered_disk = damaged_disk.copy();
@@ -199,7 +205,7 @@ fn log_recovery_keeps_all_entries_after_bit_flip_in_segment_header() {
         disk.flip_bit(last_segment_path(&disk), bit / 8, (bit % 8) as u8);
 
         let log = read_recoverable_log(&disk, 3);
-        assert_eq!(log.check(), Ok(METADATA), "bit {bit}");
+        assert_eq!(log.check_matches_db(), Ok(METADATA), "bit {bit}");
         assert_eq!(recovered_entries(&log), entries[3..], "bit {bit}");
     }
 }
@@ -213,7 +219,7 @@ fn log_recovery_keeps_synced_entries_despite_bad_sector_and_torn_tail() {
 
     let log = read_recoverable_log(&disk, 10);
     assert_eq!(recovered_entries(&log), entries[10..19]);
-    assert_eq!(log.loss(), None);
+    assert_eq!(log.lost_entries(), None);
 }
 
 #[test]
@@ -225,6 +231,6 @@ fn corrupt_value_with_zero_bytes_is_not_reported_as_dropped_write() {
     }
 
     let log = read_recoverable_log(&disk, 5);
-    assert_eq!(log.loss().unwrap().last_known_index, Some(Index(10)));
+    assert_eq!(log.lost_entries().unwrap().last_known_index, Some(Index(10)));
     assert!(!log.is_loss_from_dropped_writes());
 }

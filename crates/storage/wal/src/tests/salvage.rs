@@ -10,7 +10,7 @@ use super::support::*;
 use crate::record::{FRAMING_BYTES_MAX, LENGTH_BYTES, RecordEncoder};
 use crate::salvage::SalvagedLog;
 use crate::zeros::used_len;
-use crate::{SnapshotMark, WalError};
+use crate::{SnapshotRecord, WalError};
 
 /// Writes a log of three terms, in which some entries replace others. Returns its final content.
 fn write_random_log(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
@@ -44,7 +44,7 @@ fn write_random_log(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
 
 /// Checks the content read from a damaged log. Returns whether the log can be salvaged.
 fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, context: &str) -> bool {
-    match open_wal(disk, &SnapshotMark::default(), segment_size_options(6000)) {
+    match open_wal(disk, &SnapshotRecord::default(), segment_size_options(6000)) {
         Ok((_, replay)) => {
             // The damage is harmless, or looks like a torn tail.
             let is_prefix = replay.entries == entries[..replay.entries.len()];
@@ -60,7 +60,7 @@ fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, conte
         return false;
     };
     assert_eq!(salvaged_log.hard_state(), last_state, "{context}");
-    assert!(!salvaged_log.damage().is_empty(), "{context}");
+    assert!(!salvaged_log.damage_errors().is_empty(), "{context}");
     let last_index = entries.last().expect("the log is not empty").index;
     assert!(
         salvaged_log.last_index() >= last_index,
@@ -73,7 +73,7 @@ fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, conte
         None => entries.len(),
     };
     assert_eq!(salvaged_log.entries(), &entries[last_lost_index..], "{context}");
-    assert!(salvaged_log.min_index() >= Index(last_lost_index as u64), "{context}");
+    assert!(salvaged_log.required_snapshot_index() >= Index(last_lost_index as u64), "{context}");
 
     check_restart_from_snapshot(disk, salvaged_log, entries, context);
     true
@@ -86,7 +86,7 @@ fn check_restart_from_snapshot(
     entries: &[Entry],
     context: &str,
 ) {
-    let snapshot_index = salvaged_log.min_index();
+    let snapshot_index = salvaged_log.required_snapshot_index();
     let term = entries.get(snapshot_index.0 as usize - 1).map_or(3, |entry| entry.term.0);
     let snapshot_record = snapshot_record(term, snapshot_index.0);
     let retained_entries: Vec<Entry> = salvaged_log
@@ -100,7 +100,7 @@ fn check_restart_from_snapshot(
     let new_state =
         HardState { commit: old_state.commit.clamp(snapshot_index, last_index), ..old_state };
     salvaged_log
-        .restart(&shared_disk(disk), &snapshot_record, new_state, &retained_entries)
+        .restart_from_snapshot(&shared_disk(disk), &snapshot_record, new_state, &retained_entries)
         .unwrap();
 
     let snapshot_records = crate::valid_snapshots(disk, wal_dir()).unwrap();
@@ -163,9 +163,11 @@ fn salvage_corrects_bit_flip_in_last_hard_state() {
             let damaged_disk = disk.copy();
             damaged_disk.flip_bit(&path, offset, bit);
             let context = format!("offset {offset}, bit {bit}");
-            if let Ok((_, replay)) =
-                open_wal(&damaged_disk.copy(), &SnapshotMark::default(), segment_size_options(6000))
-            {
+            if let Ok((_, replay)) = open_wal(
+                &damaged_disk.copy(),
+                &SnapshotRecord::default(),
+                segment_size_options(6000),
+            ) {
                 assert_eq!(replay.hard_state, last_state, "{context}: mistaken for a torn tail");
             }
             if !check_salvage(&damaged_disk, &entries, last_state, &context) {
@@ -196,7 +198,7 @@ fn salvage_accepts_old_snapshot_record_at_start_of_log() {
         }
     }
 
-    wal.release_to(Index(60)).unwrap();
+    wal.release_segments_before(Index(60)).unwrap();
     wal.purge(2).unwrap();
     wal.close().unwrap();
     assert!(segment_paths(&disk).len() == 2 && snapshot_count > 3);
@@ -208,7 +210,7 @@ fn salvage_accepts_old_snapshot_record_at_start_of_log() {
         let salvaged_log =
             SalvagedLog::open(&shared_disk(&damaged_disk), wal_dir(), Index(0)).unwrap();
         assert_eq!(
-            (salvaged_log.last_index(), salvaged_log.snapshot_marks().len()),
+            (salvaged_log.last_index(), salvaged_log.snapshot_records().len()),
             (Index(60), 2),
             "offset {offset}"
         );
@@ -323,7 +325,7 @@ fn salvage_ignores_forged_records_in_torn_value() {
         SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(1))
             .is_err_and(|error| error.is_corrupt())
     );
-    let salvaged_log = SalvagedLog::open_without_end(&shared_disk(&disk), wal_dir()).unwrap();
+    let salvaged_log = SalvagedLog::open_with_lost_end(&shared_disk(&disk), wal_dir()).unwrap();
     assert_eq!((salvaged_log.last_index(), salvaged_log.hard_state().commit), (Index(1), Index(1)));
     drop(salvaged_log);
 
@@ -354,7 +356,7 @@ fn salvage_requires_peer_data_to_cover_damaged_snapshot_record() {
 
         let salvaged_log = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
         assert_eq!(
-            (salvaged_log.damage().len(), salvaged_log.min_index()),
+            (salvaged_log.damage_errors().len(), salvaged_log.required_snapshot_index()),
             (1, Index(expected_index))
         );
     }
@@ -379,7 +381,7 @@ fn salvage_requires_peer_data_to_cover_damaged_last_entry() {
         disk.install(&path, &bytes);
 
         let salvaged_log = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
-        assert_eq!(salvaged_log.min_index(), Index(2), "kind {kind}");
+        assert_eq!(salvaged_log.required_snapshot_index(), Index(2), "kind {kind}");
     }
 }
 
@@ -400,9 +402,14 @@ fn interrupted_salvage_requires_same_snapshot_index_on_retry() {
     for _ in 0..2 {
         disk.install(&path, &damaged_bytes);
         let salvaged_log = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap();
-        assert_eq!(salvaged_log.min_index(), Index(2));
+        assert_eq!(salvaged_log.required_snapshot_index(), Index(2));
         salvaged_log
-            .restart(&shared_disk(&disk), &snapshot_record(1, 2), hard_state(1, 1, 2), &[])
+            .restart_from_snapshot(
+                &shared_disk(&disk),
+                &snapshot_record(1, 2),
+                hard_state(1, 1, 2),
+                &[],
+            )
             .unwrap();
     }
 }
@@ -412,6 +419,6 @@ fn salvage_fails_if_only_segment_has_damaged_header() {
     let disk = SimDisk::new(1);
     create_wal(&disk, segment_size_options(20_000)).close().unwrap();
     disk.flip_bit(last_segment_path(&disk), 38, 1);
-    let error = SalvagedLog::open_without_end(&shared_disk(&disk), wal_dir()).err();
+    let error = SalvagedLog::open_with_lost_end(&shared_disk(&disk), wal_dir()).err();
     assert!(matches!(error, Some(WalError::Corrupt { .. })), "{error:?}");
 }

@@ -9,7 +9,7 @@ use mainstay_raft::Snapshot;
 use mainstay_types::{Index, Term};
 
 use super::support::snapshot_record;
-use crate::{SnapshotMark, WalError, snap};
+use crate::{SnapshotRecord, WalError, snap};
 
 fn snap_dir() -> &'static Path {
     Path::new("/snap")
@@ -21,7 +21,7 @@ fn snapshot(term: u64, index: u64) -> Snapshot {
     Snapshot { data, index: Index(index), term: Term(term), conf_state }
 }
 
-fn disk_with_snapshots(count: u64) -> (SimDisk, Vec<SnapshotMark>) {
+fn disk_with_snapshots(count: u64) -> (SimDisk, Vec<SnapshotRecord>) {
     let disk = SimDisk::new(1);
     disk.create_dir_all(snap_dir()).unwrap();
     disk.sync_dir("/".as_ref()).unwrap();
@@ -34,7 +34,7 @@ fn disk_with_snapshots(count: u64) -> (SimDisk, Vec<SnapshotMark>) {
 #[test]
 fn newest_snap_file_recorded_in_log_is_loaded() {
     let (disk, snapshot_records) = disk_with_snapshots(3);
-    let load_snapshot = |snapshot_records: &[SnapshotMark]| {
+    let load_snapshot = |snapshot_records: &[SnapshotRecord]| {
         let (snapshot, broken_files) =
             snap::load_newest(&disk, snap_dir(), snapshot_records).unwrap();
         assert!(broken_files.is_empty());

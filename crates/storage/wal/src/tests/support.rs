@@ -9,7 +9,7 @@ use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 
-use crate::{SnapshotMark, Wal, WalError, WalMetadata, WalOptions, WalReplay};
+use crate::{SnapshotRecord, Wal, WalError, WalMetadata, WalOptions, WalReplay};
 
 pub(super) const METADATA: WalMetadata = WalMetadata {
     member: MemberId(0x8e9e_05c5_2164_694d),
@@ -28,10 +28,10 @@ pub(super) fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState { term: Term(term), vote: MemberId(vote), commit: Index(commit) }
 }
 
-pub(super) fn snapshot_record(term: u64, index: u64) -> SnapshotMark {
+pub(super) fn snapshot_record(term: u64, index: u64) -> SnapshotRecord {
     let voters = vec![MemberId(1), MemberId(u64::MAX)];
     let conf_state = Some(ConfState { voters, ..ConfState::default() });
-    SnapshotMark { index: Index(index), term: Term(term), conf_state }
+    SnapshotRecord { index: Index(index), term: Term(term), conf_state }
 }
 
 pub(super) fn segment_size_options(segment_bytes: u64) -> WalOptions {
@@ -48,7 +48,7 @@ pub(super) fn create_wal(disk: &SimDisk, options: WalOptions) -> Wal {
 
 pub(super) fn open_wal(
     disk: &SimDisk,
-    start: &SnapshotMark,
+    start: &SnapshotRecord,
     options: WalOptions,
 ) -> Result<(Wal, WalReplay), WalError> {
     Wal::open_with(shared_disk(disk), wal_dir(), start, options)

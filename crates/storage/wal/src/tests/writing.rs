@@ -12,9 +12,10 @@ use super::support::{
     METADATA, create_wal, entry, hard_state, last_segment_path, open_wal, segment_size_options,
     snapshot_record, wal_dir,
 };
-use crate::{SnapshotMark, Wal, WalError, WalOptions, WritePhase, exists, read, valid_snapshots};
+use crate::{SnapshotRecord, Wal, WalError, WalOptions, WritePhase, exists, read, valid_snapshots};
 
-const LOG_START: SnapshotMark = SnapshotMark { index: Index(0), term: Term(0), conf_state: None };
+const LOG_START: SnapshotRecord =
+    SnapshotRecord { index: Index(0), term: Term(0), conf_state: None };
 
 #[test]
 fn new_log_uses_upstream_encoding() {
@@ -141,7 +142,7 @@ fn wal_rotates_segments_and_purges_only_released_ones() {
     // Only released segments are purged.
     assert_eq!(wal.purge(2).unwrap(), 0, "all are locked");
     assert!(matches!(open_wal(&disk, &LOG_START, options), Err(WalError::Locked { .. })));
-    wal.release_to(Index(50)).unwrap();
+    wal.release_segments_before(Index(50)).unwrap();
     assert!(wal.purge(2).unwrap() > 0);
     let remaining_names = crate::list_segments(&disk, wal_dir()).unwrap();
     assert!(
@@ -267,7 +268,7 @@ fn save_rejects_invalid_records_without_writing() {
         assert!(matches!(wal.save(None, &[invalid_entry], true), Err(WalError::Invalid(_))));
     }
 
-    let incomplete_snapshot = SnapshotMark { conf_state: None, ..snapshot_record(1, 1) };
+    let incomplete_snapshot = SnapshotRecord { conf_state: None, ..snapshot_record(1, 1) };
     assert!(matches!(wal.save_snapshot(&incomplete_snapshot), Err(WalError::Invalid(_))));
     assert!(matches!(wal.save(Some(&hard_state(0, 1, 1)), &[], true), Err(WalError::Invalid(_))));
     wal.save(Some(&HardState::default()), &[], true).unwrap();
@@ -549,7 +550,12 @@ fn torn_tail_backup_is_skipped_on_nearly_full_disk() {
 
 #[test]
 fn log_entry_is_stale_only_if_db_applied_newer_term() {
-    let is_stale_for_db_term =
-        |term| crate::has_replaced_entry(&[entry(2, 5, "")], Index(4), (Index(5), Term(term)));
+    let is_stale_for_db_term = |term| {
+        crate::has_stale_entry_at_applied_index(
+            &[entry(2, 5, "")],
+            Index(4),
+            (Index(5), Term(term)),
+        )
+    };
     assert_eq!([0, 1, 2, 3].map(is_stale_for_db_term), [false, false, false, true]);
 }

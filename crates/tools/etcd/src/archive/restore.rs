@@ -98,7 +98,7 @@ pub(super) fn restore_latest(
         return Ok(());
     };
 
-    let member_count = replay.machine().membership().members().count();
+    let member_count = replay.state_machine().membership().members().count();
     ensure!(
         member_count == 1,
         "--archive-restore: the archived cluster has {member_count} members, and the others may \

@@ -59,7 +59,7 @@ impl ArchiveThreads {
     ) -> anyhow::Result<ArchiveThreads> {
         let link = handle.options().archive.clone().context("the member has no archive")?;
         let (member, settings) = handle
-            .for_archive(config.interval, config.retention)
+            .archive_source(config.interval, config.retention)
             .context("the member has no archive")?;
         let clock: Arc<dyn Clock> = Arc::new(OsClock::new());
         let failure_reporter = FailureReporter::for_member(handle, "failed to write the archive");
@@ -80,7 +80,7 @@ impl ArchiveThreads {
             let disk: Arc<dyn Disk> = Arc::new(OsDisk);
             let clock = Arc::clone(&clock);
             let position = Arc::downgrade(&position);
-            let staging_path = handle.options().layout().archive_base();
+            let staging_path = handle.options().layout().pending_base_snapshot();
             let keeper_failure_reporter = FailureReporter::for_member(
                 handle,
                 "failed to write a base of the archive, or to maintain the archive",
@@ -235,7 +235,7 @@ fn run_archive_keeper(
             Some(position) => keeper.step(&position),
             None => Ok(()),
         };
-        link.update_bases(&keeper);
+        link.update_base_snapshot_metrics(&keeper);
 
         let pause = match failure_reporter.ok_or_report(step_result) {
             Some(()) if link.stats.base.get() == 0 => FIRST_BASE_SNAPSHOT_POLL_INTERVAL,

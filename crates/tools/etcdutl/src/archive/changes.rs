@@ -28,7 +28,8 @@ pub(super) fn run(
     let reader = ArchiveReader::new(&args.source)?;
     let scratch = create_scratch_file(&args.scratch)?;
     let timeline = select_requested_timeline(&reader, args)?;
-    let first_base = timeline.listing.first_base().with_context(|| timeline.describe())?;
+    let first_base =
+        timeline.listing.oldest_replayable_base().with_context(|| timeline.describe())?;
     let end_ms = timeline.last_object.bound.time;
     let since_ms = args.since.map(|time| time.0).filter(|time_ms| *time_ms >= first_base.time);
     let start_target = since_ms.map_or(ReplayTarget::Index(first_base.index), |time_ms| {
@@ -90,7 +91,7 @@ fn select_requested_timeline<'a>(
     args: &ArchiveChangesArgs,
 ) -> anyhow::Result<&'a Timeline> {
     let overlaps_period = |timeline: &&Timeline| {
-        let start_ms = timeline.listing.first_base().map(|base| base.time);
+        let start_ms = timeline.listing.oldest_replayable_base().map(|base| base.time);
         args.since.is_none_or(|since| since.0 <= timeline.last_object.bound.time)
             && args.until.is_none_or(|until| start_ms <= Some(until.0))
     };

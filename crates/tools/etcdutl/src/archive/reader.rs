@@ -202,7 +202,7 @@ impl ArchiveReader {
         path: &Path,
         progress: &ReplayProgress,
     ) -> anyhow::Result<ArchiveReplay> {
-        if timeline.listing.trusted_serial().is_some() {
+        if timeline.listing.trusted_snapshot_serial().is_some() {
             warn("verification found a base that differs from the log; using an older base");
         }
 
@@ -242,7 +242,7 @@ impl ArchiveReader {
 
         let mut replay = self.start_replay(timeline, target, path, &replay_progress())?;
         replay.run(target, &mut |_, _| {})?;
-        replay.end_progress();
+        replay.stop_reporting_progress();
         Ok(replay)
     }
 }
@@ -288,7 +288,7 @@ impl HistoricalKeyspace {
             let replay = reader.replay(target, &scratch.path)?;
             cluster = Some(reader.choose_timeline(target)?.last_object.cluster);
             warning = staleness_warning(&replay, target);
-            replay.machine().view()
+            replay.state_machine().view()
         };
 
         let revision = point_in_time.to_revision.unwrap_or_else(|| view.revision());
@@ -407,7 +407,8 @@ impl ArchiveHistory {
         mut visit: impl FnMut(KeyChange<'_>),
     ) -> anyhow::Result<Option<u64>> {
         let timeline = self.reader.choose_timeline(ReplayTarget::Latest)?;
-        let first_base = timeline.listing.first_base().with_context(|| timeline.describe())?;
+        let first_base =
+            timeline.listing.oldest_replayable_base().with_context(|| timeline.describe())?;
         let unvisited_indexes = first_base.index..self.visited_from.unwrap_or(u64::MAX);
         let mut bases = timeline.listing.bases.iter();
         let Some((base, _)) = bases.rfind(|(base, _)| unvisited_indexes.contains(&base.index))
@@ -420,7 +421,7 @@ impl ArchiveHistory {
             self.reader.start_replay(timeline, start, &self.scratch.path, &replay_progress())?;
         // If the base is damaged, the replay starts at an older one.
         replay.run(start, &mut |_, _| {})?;
-        let selected_kvs = read_selected_keys(&replay.machine().view(), 0, selector)?;
+        let selected_kvs = read_selected_keys(&replay.state_machine().view(), 0, selector)?;
         let mut current_kvs: BTreeMap<_, _> =
             selected_kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
 
@@ -489,7 +490,7 @@ fn load_snapshot(
         lease_ttl_min: 0,
         learners_max: 0,
         quota: Quota::from_flag(-1),
-        persist_checkpoints: false,
+        persist_lease_checkpoints: false,
         allow_auth: true,
     };
     let open_options = BackendOptions { no_sync: true, checksums: None };

@@ -169,7 +169,7 @@ fn describe_cause(timeline: &Timeline) -> &'static str {
 fn table_row(timeline: &Timeline) -> Vec<String> {
     let listing = &timeline.listing;
     let end = timeline.last_object.bound;
-    let first_base = listing.first_base();
+    let first_base = listing.oldest_replayable_base();
     let verification_text = listing.last_success.map(|verification| {
         format!(
             "{}, in {}",
@@ -196,7 +196,7 @@ fn table_row(timeline: &Timeline) -> Vec<String> {
 fn timeline_to_json(timeline: &Timeline, keys: &KeyRequirements, restorable_until: u64) -> Json {
     let listing = &timeline.listing;
     let end = timeline.last_object.bound;
-    let first_base = listing.first_base();
+    let first_base = listing.oldest_replayable_base();
     let time_to_json = |time_ms| Json::Text(format_time(time_ms));
     let requirement_to_json = |(start_ms, names): &(u64, Vec<String>)| {
         let names = Json::List(names.iter().cloned().map(Json::Text).collect());

@@ -146,7 +146,7 @@ fn print_page(context: &mut EtcdutlContext<'_>, id: u64, node: &RawPage, format:
             context.print_line("");
         }
         FREELIST => {
-            let ids = node.free_ids();
+            let ids = node.free_page_ids();
             context.print_line(&format!("Item Count: {}", ids.len()));
             context.print_line(&format!("Overflow: {}\n", header.overflow));
             for free_id in ids {
@@ -388,7 +388,7 @@ impl<'p> PageWalker<'p> {
                 Some(BucketValue::Root { page, .. }) => self.visit_tree(page, 0, nesting + 1)?,
                 Some(BucketValue::Inline { page, .. }) => {
                     let inline_node =
-                        RawPage::inline(page).filter(|node| node.layout_error().is_none());
+                        RawPage::parse_inline(page).filter(|node| node.layout_error().is_none());
                     let Some(inline_node) = inline_node else {
                         self.damaged_pages.push((node.header.id, format!("the inline bucket {i}")));
                         continue;

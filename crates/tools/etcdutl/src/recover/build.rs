@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_wal::{SnapshotMark, Wal, WalMetadata};
+use mainstay_wal::{SnapshotRecord, Wal, WalMetadata};
 
 use super::Survivor;
 use crate::data_dir::{
@@ -111,7 +111,7 @@ fn write_log(
             .conf_state
             .clone()
             .or_else(|| Some(survivor.configuration.conf_state.clone()));
-        let snapshot_record = SnapshotMark { conf_state, ..survivor.snapshot_record.clone() };
+        let snapshot_record = SnapshotRecord { conf_state, ..survivor.snapshot_record.clone() };
         wal.save_received_snapshot(&snapshot_record, Some(survivor.hard_state))
             .map_err(to_failure)?;
     }

@@ -56,7 +56,7 @@ impl DbState {
     /// Returns whether the database has applied an entry that overwrote one of `entries`.
     pub(crate) fn contradicts_log(&self, entries: &[Entry], commit: Index) -> bool {
         let applied_position = (Index(self.applied_index), Term(self.applied_term));
-        mainstay_wal::has_replaced_entry(entries, commit, applied_position)
+        mainstay_wal::has_stale_entry_at_applied_index(entries, commit, applied_position)
     }
 
     /// Returns whether the member rows or the `confState` row contain `id`.
@@ -461,7 +461,7 @@ impl<'p> RowSalvager<'p> {
                 Some(BucketValue::Root { page, .. }) => {
                     self.visit_tree(page, &bucket_span, 0, visit)?
                 }
-                Some(BucketValue::Inline { page, .. }) => match RawPage::inline(page) {
+                Some(BucketValue::Inline { page, .. }) => match RawPage::parse_inline(page) {
                     Some(inline_node) => {
                         let fault = inline_node.layout_error();
                         self.visit_leaf(id, &inline_node, fault, &bucket_span, visit)?;

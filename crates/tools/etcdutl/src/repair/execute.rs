@@ -143,7 +143,7 @@ fn replace_db(
 
     // The checksums and the damage marker describe the old database. Move them last, because
     // without them it would appear intact after a crash.
-    for (path, name) in [(dir.checksums(), "pages"), (dir.damage_marker(), "damaged")] {
+    for (path, name) in [(dir.page_checksums_file(), "pages"), (dir.damage_marker(), "damaged")] {
         if path_exists(context, &path)? {
             rename(context, &path, &originals_dir.join(name))?;
             sync_dir(context, parent_dir(&path))?;
@@ -217,7 +217,7 @@ fn restart_log(
             .map_err(to_failure)?;
     }
 
-    snap::restart_at(disk, &dir.snap, &restart.snapshot).map_err(to_failure)?;
+    snap::reset_to_snapshot(disk, &dir.snap, &restart.snapshot).map_err(to_failure)?;
     for name in restart.log.write(disk, &dir.wal).map_err(to_failure)? {
         let segment = dir.wal.join(name.to_string());
         disk.remove_file(&segment).map_err(|error| path_error("remove", &segment, &error))?;

@@ -65,7 +65,7 @@ pub(super) fn find_earlier_state(
     let mut usable_candidates = Vec::new();
     for candidate in [empty_candidate].into_iter().chain(previous_commit) {
         let log = read_recoverable_log(context, dir, &candidate.db)?;
-        if log.check().is_ok() && log.last_index() >= required_index {
+        if log.check_matches_db().is_ok() && log.last_index() >= required_index {
             usable_candidates.push((log.last_index(), candidate));
         }
     }
@@ -87,9 +87,10 @@ fn read_previous_commit(
     }
 
     context.start_progress("checking the previous commit of the database", &dir.db, 2);
-    let checksums = ChecksumLocation::open_existing(Arc::clone(&context.disk), &dir.checksums());
+    let checksums =
+        ChecksumLocation::open_existing(Arc::clone(&context.disk), &dir.page_checksums_file());
     let Some((reader, checksum_state)) =
-        BoltReader::open_previous(&*context.disk, &dir.db, checksums.as_ref())?
+        BoltReader::open_previous_commit(&*context.disk, &dir.db, checksums.as_ref())?
     else {
         return Ok(None);
     };
@@ -125,7 +126,7 @@ impl EarlierDbState {
             .disk
             .open(path, OpenMode::CreateNew)
             .map_err(|error| path_error("create", path, &error))?;
-        let db_contents = reader.file_image();
+        let db_contents = reader.export_db();
         let mut chunk = vec![0; CHUNK_BYTES];
         for offset in (0..db_contents.len()).step_by(CHUNK_BYTES) {
             let len = db_contents.read_at(offset, &mut chunk).map_err(to_failure)?;

@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use mainstay_membership::{Member, Membership, V2Snapshot};
 use mainstay_raft::{ConfState, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
-use mainstay_wal::recovery::{DbPosition, LogContinuation};
+use mainstay_wal::recovery::{DbPosition, RecoverableLog};
 use mainstay_wal::{ReplacementLog, snap};
 
 use super::db::{DbState, reused_revisions_warning};
@@ -29,14 +29,14 @@ pub(super) fn read_recoverable_log(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
-) -> Result<LogContinuation, EtcdutlFailure> {
+) -> Result<RecoverableLog, EtcdutlFailure> {
     context.start_progress("reading the log", &dir.wal, 1);
     let position = DbPosition {
         index: Index(db.applied_index),
         term: Term(db.applied_term),
         is_only_voter: db.voter_count() == 1,
     };
-    LogContinuation::read(&*context.disk, &dir.wal, &dir.snap, position).map_err(to_failure)
+    RecoverableLog::read(&*context.disk, &dir.wal, &dir.snap, position).map_err(to_failure)
 }
 
 /// Adds a step that restarts the log to the plan, or a refusal if that is impossible.
@@ -57,8 +57,8 @@ pub(super) fn plan_restart(
         }
     };
 
-    if let Some(loss) = recoverable_log.loss() {
-        let applied_index = restart.log.mark.index;
+    if let Some(loss) = recoverable_log.lost_entries() {
+        let applied_index = restart.log.snapshot_record.index;
         plan.losses
             .push(format!("{loss}; the database contains everything up to index {applied_index}"));
         plan.warn(if restart.has_lost_acknowledged_state {
@@ -78,7 +78,7 @@ pub(super) fn plan_restart(
         }
     }
 
-    let corrected_count = recoverable_log.corrected_records();
+    let corrected_count = recoverable_log.corrected_record_count();
     if corrected_count > 0 {
         plan.warn(format!(
             "{corrected_count} records of the log have one flipped bit or a damaged header, and are \
@@ -91,7 +91,7 @@ pub(super) fn plan_restart(
 
 /// Builds the new log from the database's `membership`. An error is a reason to refuse the repair.
 fn build_restart(
-    recoverable_log: &LogContinuation,
+    recoverable_log: &RecoverableLog,
     membership: &Membership,
 ) -> anyhow::Result<LogRestart> {
     let conf_state = ConfState {
@@ -99,9 +99,9 @@ fn build_restart(
         learners: membership.learners(),
         ..ConfState::default()
     };
-    let log = recoverable_log.new_log(conf_state.clone())?;
+    let log = recoverable_log.build_replacement_log(conf_state.clone())?;
     let log_owner_id = log.metadata.member;
-    if log.mark.index > Index(0) && membership.member(log_owner_id).is_none() {
+    if log.snapshot_record.index > Index(0) && membership.member(log_owner_id).is_none() {
         return Err(anyhow!(
             "the database does not list member {log_owner_id}, to which the log belongs"
         ));
@@ -109,7 +109,7 @@ fn build_restart(
 
     let has_other_voters = membership.voters().iter().any(|id| *id != log_owner_id)
         || recoverable_log.mentions_other_members();
-    let has_lost_acknowledged_state = has_other_voters && recoverable_log.loss().is_some();
+    let has_lost_acknowledged_state = has_other_voters && recoverable_log.lost_entries().is_some();
     if has_lost_acknowledged_state && recoverable_log.has_snapshot_after_db() {
         return Err(anyhow!(
             "the database is older than the snapshot from which the log continues"
@@ -117,7 +117,12 @@ fn build_restart(
     }
 
     let data = membership.to_v2_json().into();
-    let snapshot = Snapshot { data, index: log.mark.index, term: log.mark.term, conf_state };
+    let snapshot = Snapshot {
+        data,
+        index: log.snapshot_record.index,
+        term: log.snapshot_record.term,
+        conf_state,
+    };
     Ok(LogRestart { log, snapshot, has_lost_acknowledged_state })
 }
 

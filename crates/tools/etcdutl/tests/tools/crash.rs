@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mainstay_env_sim::SimDisk;
 use mainstay_types::Index;
-use mainstay_wal::{SnapshotMark, read, valid_snapshots};
+use mainstay_wal::{SnapshotRecord, read, valid_snapshots};
 
 use crate::fixture::{
     CommandResult, DataDirSpec, TempDir, corrupt_key, find_in_file, flip_bit, is_data_leaf,
@@ -43,7 +43,7 @@ fn can_member_start(disk: &SimDisk) -> bool {
     let Ok(snapshot_records) = valid_snapshots(disk, &wal) else { return false };
     let files = mainstay_wal::snap::list(disk, &Path::new(DATA_DIR).join("member/snap"))
         .unwrap_or_default();
-    let has_file = |snapshot_record: &&SnapshotMark| {
+    let has_file = |snapshot_record: &&SnapshotRecord| {
         snapshot_record.index == Index(0)
             || files.iter().any(|name| {
                 (name.index, name.term) == (snapshot_record.index, snapshot_record.term)

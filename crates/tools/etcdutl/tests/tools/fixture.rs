@@ -18,7 +18,7 @@ use mainstay_membership::{Member, Membership};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb, raftpb};
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term, Version};
-use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
+use mainstay_wal::{SnapshotRecord, Wal, WalMetadata, WalOptions, snap};
 
 /// A temporary directory that is removed when dropped.
 pub(crate) struct TempDir {
@@ -302,7 +302,7 @@ impl DataDirSpec {
             if self.snapshots.contains(&index) {
                 let conf_state = self.conf_state();
                 let data = self.membership().to_v2_json();
-                let snapshot_record = SnapshotMark {
+                let snapshot_record = SnapshotRecord {
                     index: Index(index),
                     term: state.term,
                     conf_state: Some(conf_state.clone()),

@@ -7,7 +7,7 @@ use anyhow::{anyhow, bail};
 
 use super::record::{LoadRecord, RecordedFailure, RecordedRead, RecordedWrite, ReplyTimes};
 use super::{HUNG_THRESHOLD, PREFIX};
-use crate::load::model::{KeyChange, Row};
+use crate::load::model::{KeyChange, KeyState};
 use crate::load::observe::ChangeHistory;
 
 /// Maximum delay between the first and the last member learning of a new leader.
@@ -113,7 +113,7 @@ fn check_history(
     let mut reads: Vec<&RecordedRead> = record.reads.iter().collect();
     reads.sort_by_key(|read| read.revision);
     let mut reads = reads.into_iter().peekable();
-    let mut rows: BTreeMap<String, Row> = BTreeMap::new();
+    let mut rows: BTreeMap<String, KeyState> = BTreeMap::new();
 
     // Start with the revision before the first write, because reads may have happened there.
     let no_changes = Vec::new();
@@ -181,7 +181,7 @@ fn take_matching_write<'a>(
 
 /// Applies `write` to the model in `rows` and checks that it yields `actual_changes`.
 fn check_write_against_model(
-    rows: &mut BTreeMap<String, Row>,
+    rows: &mut BTreeMap<String, KeyState>,
     write: &RecordedWrite,
     actual_changes: &[&KeyChange],
     revision: i64,
@@ -189,7 +189,7 @@ fn check_write_against_model(
     let mut expected_changes = Vec::new();
     for (key, value) in &write.puts {
         let previous_row = rows.get(key);
-        let row = Row {
+        let row = KeyState {
             value: value.clone().into(),
             create_revision: previous_row.map_or(revision, |row| row.create_revision),
             mod_revision: revision,

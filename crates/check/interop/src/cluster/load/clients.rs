@@ -349,7 +349,9 @@ async fn run_compactor(shared: Rc<SharedLoadState>) {
             let targets = shared.targets.borrow();
             let healthy_targets: Vec<&LoadTarget> = targets
                 .iter()
-                .filter(|target| !shared.with_record(|record| record.may_fail(target.member)))
+                .filter(|target| {
+                    !shared.with_record(|record| record.are_failures_allowed(target.member))
+                })
                 .collect();
             if healthy_targets.is_empty() {
                 continue;

@@ -141,7 +141,7 @@ impl LoadRecord {
     }
 
     pub(super) fn allow_failures(&mut self, member: usize) {
-        if !self.may_fail(member) {
+        if !self.are_failures_allowed(member) {
             self.failure_windows.push(FailureWindow { member, start: self.elapsed(), end: None });
         }
     }
@@ -166,8 +166,7 @@ impl LoadRecord {
         }
     }
 
-    // RENAME may_fail=are_failures_allowed
-    pub(super) fn may_fail(&self, member: usize) -> bool {
+    pub(super) fn are_failures_allowed(&self, member: usize) -> bool {
         self.failure_windows.iter().any(|window| window.is_open_for(member))
     }
 

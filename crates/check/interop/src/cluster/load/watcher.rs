@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use super::LoadTarget;
 use super::clients::SharedLoadState;
-use crate::load::observe::{ChangeHistory, add_response};
+use crate::load::observe::{ChangeHistory, append_watch_events};
 
 /// How long the watcher stays connected to one member.
 const TIME_PER_MEMBER: Duration = Duration::from_secs(4);
@@ -64,7 +64,7 @@ fn add_next_response(
         last_revision = revision;
     }
 
-    add_response(history, response)
+    append_watch_events(history, response)
 }
 
 /// Collects the history up to the final revision, which is set when the load stops.
@@ -149,7 +149,7 @@ async fn read_stream(
 /// Picks a member round-robin, preferring members that are not currently allowed to fail.
 fn pick_target(shared: &SharedLoadState, attempt: usize) -> Option<LoadTarget> {
     let is_removed = |member| shared.with_record(|record| record.removed_members.contains(&member));
-    let may_fail = |member| shared.with_record(|record| record.may_fail(member));
+    let may_fail = |member| shared.with_record(|record| record.are_failures_allowed(member));
 
     let targets = shared.targets.borrow();
     let current_targets: Vec<&LoadTarget> =

@@ -151,8 +151,7 @@ impl AttackClient {
     }
 
     /// Makes a unary call, and decodes the response. Panics if the call fails.
-    // RENAME request_ok=call_and_decode
-    pub(crate) async fn request_ok<M: Message + Default>(
+    pub(crate) async fn call_and_decode<M: Message + Default>(
         &self,
         path: &str,
         message: &impl Message,

@@ -104,7 +104,7 @@ impl AttackTarget {
 async fn set_up_auth(client: &AttackClient) {
     let request = pb::LeaseGrantRequest { ttl: 3600, id: ROOT_LEASE_ID };
     let _: pb::LeaseGrantResponse =
-        client.request_ok("/etcdserverpb.Lease/LeaseGrant", &request).await;
+        client.call_and_decode("/etcdserverpb.Lease/LeaseGrant", &request).await;
     for (key, value) in
         [("k1", "one"), (SECRET_KEY, SECRET_VALUE), ("k3", "three"), ("a/1", "mine")]
     {
@@ -112,7 +112,7 @@ async fn set_up_auth(client: &AttackClient) {
     }
     let leased_put =
         pb::PutRequest { lease: ROOT_LEASE_ID, ..put_request(LEASED_KEY, SECRET_VALUE) };
-    let _: pb::PutResponse = client.request_ok("/etcdserverpb.KV/Put", &leased_put).await;
+    let _: pb::PutResponse = client.call_and_decode("/etcdserverpb.KV/Put", &leased_put).await;
 
     for name in ["root", "alice", "bob", "carol"] {
         add_user(client, name).await;
@@ -125,18 +125,18 @@ async fn set_up_auth(client: &AttackClient) {
     ] {
         let request = pb::AuthRoleAddRequest { name: role.into() };
         let _: pb::AuthRoleAddResponse =
-            client.request_ok("/etcdserverpb.Auth/RoleAdd", &request).await;
+            client.call_and_decode("/etcdserverpb.Auth/RoleAdd", &request).await;
         for (permission_type, key, end) in permissions {
             grant_range_permission(client, role, permission_type, key, end).await;
         }
 
         let request = pb::AuthUserGrantRoleRequest { user: role.into(), role: role.into() };
         let path = "/etcdserverpb.Auth/UserGrantRole";
-        let _: pb::AuthUserGrantRoleResponse = client.request_ok(path, &request).await;
+        let _: pb::AuthUserGrantRoleResponse = client.call_and_decode(path, &request).await;
     }
 
     let path = "/etcdserverpb.Auth/AuthEnable";
-    let _: pb::AuthEnableResponse = client.request_ok(path, &pb::AuthEnableRequest {}).await;
+    let _: pb::AuthEnableResponse = client.call_and_decode(path, &pb::AuthEnableRequest {}).await;
 }
 
 pub(crate) async fn add_user(client: &AttackClient, name: &str) {
@@ -147,7 +147,7 @@ pub(crate) async fn add_user(client: &AttackClient, name: &str) {
         ..Default::default()
     };
     let _: pb::AuthUserAddResponse =
-        client.request_ok("/etcdserverpb.Auth/UserAdd", &request).await;
+        client.call_and_decode("/etcdserverpb.Auth/UserAdd", &request).await;
 }
 
 pub(crate) async fn grant_range_permission(
@@ -162,7 +162,7 @@ pub(crate) async fn grant_range_permission(
     let perm = Some(Permission { perm_type: permission_type.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name: role.into(), perm };
     let path = "/etcdserverpb.Auth/RoleGrantPermission";
-    let _: pb::AuthRoleGrantPermissionResponse = client.request_ok(path, &request).await;
+    let _: pb::AuthRoleGrantPermissionResponse = client.call_and_decode(path, &request).await;
 }
 
 pub(crate) fn password_for(name: &str) -> String {
@@ -172,6 +172,6 @@ pub(crate) fn password_for(name: &str) -> String {
 pub(crate) async fn log_in(client: &AttackClient, name: &str) -> AttackClient {
     let request = pb::AuthenticateRequest { name: name.into(), password: password_for(name) };
     let path = "/etcdserverpb.Auth/Authenticate";
-    let response: pb::AuthenticateResponse = client.request_ok(path, &request).await;
+    let response: pb::AuthenticateResponse = client.call_and_decode(path, &request).await;
     client.with_token(&response.token)
 }

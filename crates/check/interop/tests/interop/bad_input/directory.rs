@@ -34,14 +34,14 @@ fn truncate(path: &Path, len: u64) {
 fn startup_fails_if_wal_directory_is_missing() {
     let fixture = StoppedMember::new("no-log");
     fs::remove_dir_all(fixture.path("wal")).expect("the path exists");
-    fixture.assert_refused(&["has no log", "snap/db", "member/wal"]);
+    fixture.assert_startup_fails(&["has no log", "snap/db", "member/wal"]);
 }
 
 #[test]
 fn startup_rebuilds_missing_db_from_complete_wal() {
     let fixture = StoppedMember::new("no-db");
     fs::remove_file(fixture.path("snap/db")).expect("the path exists");
-    let log = fixture.assert_serves().log();
+    let log = fixture.start_and_verify_keys().log();
     assert!(log.contains("snap/db) of the backend is missing"), "{log}");
 }
 
@@ -49,7 +49,7 @@ fn startup_rebuilds_missing_db_from_complete_wal() {
 fn startup_rebuilds_empty_db_from_complete_wal() {
     let fixture = StoppedMember::new("empty-db");
     truncate(&fixture.path("snap/db"), 0);
-    fixture.assert_serves().stop();
+    fixture.start_and_verify_keys().stop();
 }
 
 /// The damaged entries are already applied to the db, so the member can start a new log.
@@ -73,7 +73,7 @@ fn assert_recovers_from_wal_bit_flip(name: &str, choose_offset: impl Fn(&[u8]) -
         segment.file_name().expect("the file is accessible").to_string_lossy().into_owned();
     flip_bit(&segment, choose_offset(&fs::read(&segment).expect("a segment")) as u64);
 
-    let member = fixture.assert_serves();
+    let member = fixture.start_and_verify_keys();
     let log = member.log();
     for expected in
         ["is damaged at offset", &segment_name, "bit 2 is flipped", "the log was restarted"]
@@ -84,7 +84,7 @@ fn assert_recovers_from_wal_bit_flip(name: &str, choose_offset: impl Fn(&[u8]) -
     assert!(Path::new(&format!("{}.broken", segment.display())).exists(), "the file must be kept");
 
     member.stop();
-    fixture.assert_serves().stop();
+    fixture.start_and_verify_keys().stop();
 }
 
 #[test]
@@ -92,13 +92,13 @@ fn startup_reports_garbage_wal_segment_and_ignores_unrelated_files() {
     let fixture = StoppedMember::new("log-garbage");
     fs::write(fixture.path("wal/notes.txt"), "not a segment").expect("a writable directory");
     fs::write(fixture.path("snap/notes.txt"), "not a snapshot").expect("a writable directory");
-    fixture.assert_serves().stop();
+    fixture.start_and_verify_keys().stop();
 
     let garbage_segment = fixture.path("wal/0000000000000001-0000000000000100.wal");
     fs::write(&garbage_segment, [0x5a; 4096]).expect("a writable directory");
 
     // Upstream also treats an invalid length in the newest segment as the end of the log.
-    let log = fixture.assert_serves().log();
+    let log = fixture.start_and_verify_keys().log();
     assert!(log.contains("0000000000000001-0000000000000100.wal is damaged at offset 0"), "{log}");
     assert!(log.contains("acknowledged writes may be lost"), "{log}");
     assert!(garbage_segment.with_extension("wal.lost").exists());
@@ -114,21 +114,21 @@ fn startup_error_describes_db_damage() {
     for meta_offset in [0, 4096] {
         flip_bit(&db_path, meta_offset + 20);
     }
-    fixture.assert_refused(&["snap/db", "meta"]);
+    fixture.assert_startup_fails(&["snap/db", "meta"]);
 
     // Truncate the file.
     fs::write(&db_path, &intact_db[..intact_db.len() / 2]).expect("a writable file");
-    fixture.assert_refused(&["snap/db", "pages of 4096 bytes"]);
+    fixture.assert_startup_fails(&["snap/db", "pages of 4096 bytes"]);
 
     // The failed startups have done no harm: the member starts with the intact file.
     fs::write(&db_path, &intact_db).expect("a writable file");
-    fixture.assert_serves().stop();
+    fixture.start_and_verify_keys().stop();
 
     // Damage the header of every page after the meta pages.
     for page in 2..intact_db.len() / 4096 {
         flip_bit(&db_path, page as u64 * 4096);
     }
-    fixture.assert_refused(&["snap/db", "page", "offset"]);
+    fixture.assert_startup_fails(&["snap/db", "page", "offset"]);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn startup_falls_back_to_older_snap_file_if_newest_is_damaged() {
         let snap_path = fixture.find_newest_file("snap", ".snap");
         damage_file(&snap_path);
 
-        let member = fixture.assert_serves();
+        let member = fixture.start_and_verify_keys();
         let log = member.log();
         assert!(log.contains("renamed a damaged snapshot file"), "{log}");
         assert!(
@@ -164,7 +164,7 @@ fn startup_rejects_newer_storage_version() {
     bolt.commit(batch).expect("the commit succeeds");
     drop(bolt);
 
-    fixture.assert_refused(&["3.8.0", "3.7"]);
+    fixture.assert_startup_fails(&["3.8.0", "3.7"]);
 }
 
 /// Checks that Mainstay refuses to start on the data directory of a running member, and does
@@ -187,10 +187,10 @@ fn assert_second_start_is_refused(running_member: &StandaloneMember) {
 #[test]
 fn startup_rejects_data_dir_in_use_by_restarted_member() {
     let fixture = StoppedMember::new("in-use");
-    let member = fixture.assert_serves();
+    let member = fixture.start_and_verify_keys();
     assert_second_start_is_refused(&member);
     member.stop();
-    fixture.assert_serves().stop();
+    fixture.start_and_verify_keys().stop();
 }
 
 #[test]
@@ -259,5 +259,5 @@ fn startup_rejects_data_dir_that_is_regular_file() {
     let data_dir = &fixture.spec().data_dir;
     fs::remove_dir_all(data_dir).expect("the path exists");
     fs::write(data_dir, "a file").expect("a writable directory");
-    fixture.assert_refused(&["m.etcd", "directory"]);
+    fixture.assert_startup_fails(&["m.etcd", "directory"]);
 }

@@ -111,8 +111,7 @@ impl StoppedMember {
 
     /// Checks that startup fails with all `messages`, and leaves the data directory unchanged.
     #[track_caller]
-    // RENAME assert_refused=assert_startup_fails
-    pub(crate) fn assert_refused(&self, messages: &[&str]) {
+    pub(crate) fn assert_startup_fails(&self, messages: &[&str]) {
         let hashes_before = hash_files(&self.spec.data_dir);
         let log_path = self.directory.path().join("refused.log");
         let command = self.spec_with_new_ports().command().expect("the Mainstay binary exists");
@@ -131,8 +130,7 @@ impl StoppedMember {
     }
 
     /// Starts the member, and checks that all keys exist.
-    // RENAME assert_serves=start_and_verify_keys
-    pub(crate) fn assert_serves(&self) -> StandaloneMember {
+    pub(crate) fn start_and_verify_keys(&self) -> StandaloneMember {
         let member = self.spec_with_new_ports().run().expect("the Mainstay binary exists");
         block_on_with_timeout(async {
             let client = RawClient::connect(&member.endpoint()).await;

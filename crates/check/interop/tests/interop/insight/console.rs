@@ -226,7 +226,7 @@ fn console_explains_which_data_upstream_members_and_snapshots_lack() {
         return;
     };
     for (source_flag, explanation) in fixture
-        .source_flags()
+        .live_and_snapshot_flags()
         .into_iter()
         .zip(["it runs upstream etcd", "A snapshot has no requests"])
     {

@@ -16,7 +16,7 @@ fn doctor_reports_nothing_until_member_goes_down() {
     let cluster_spec =
         ClusterSpec::new("insight", &[Implementation::Mainstay; 3]).flag("--election-timeout=5000");
     let mut fixture = InsightFixture::start(cluster_spec).expect("the Mainstay binary exists");
-    let mut findings = fixture.run_json("doctor --values")["findings"].take();
+    let mut findings = fixture.etcdctl_json("doctor --values")["findings"].take();
     // Ignore the findings that a busy test machine can really cause.
     findings.as_array_mut().expect("an array").retain(|finding| {
         !["slow-sync", "slow-peer", "cpu-limit"].map(Value::from).contains(&finding["rule"])
@@ -45,9 +45,9 @@ fn etcdctl_du_reports_largest_prefix_first() {
             );
         }
 
-        for source_flag in fixture.source_flags() {
+        for source_flag in fixture.live_and_snapshot_flags() {
             assert_first_row(
-                &fixture.run_json(&format!("du {source_flag}")),
+                &fixture.etcdctl_json(&format!("du {source_flag}")),
                 &json!({
                     "prefix": "/registry/kyverno.io/reports/",
                     "keys": 60,
@@ -55,11 +55,11 @@ fn etcdctl_du_reports_largest_prefix_first() {
                 }),
             );
             assert_first_row(
-                &fixture.run_json(&format!("du /registry/kyverno.io/reports/ {source_flag}")),
+                &fixture.etcdctl_json(&format!("du /registry/kyverno.io/reports/ {source_flag}")),
                 &json!({ "prefix": "/registry/kyverno.io/reports/prod/", "keys": 40 }),
             );
             assert_first_row(
-                &fixture.run_json(&format!("du --keys {source_flag}")),
+                &fixture.etcdctl_json(&format!("du --keys {source_flag}")),
                 &json!({ "live": 1038 }),
             );
         }
@@ -74,8 +74,8 @@ fn etcdctl_du_and_doctor_report_uncompacted_history() {
             fixture.put("/app/state", vec![b's'; 100_000]);
         }
 
-        for source_flag in fixture.source_flags() {
-            let report = fixture.run_json(&format!("du {source_flag}"));
+        for source_flag in fixture.live_and_snapshot_flags() {
+            let report = fixture.etcdctl_json(&format!("du {source_flag}"));
             assert_contains(&report["notes"].to_string(), "never been compacted");
             let is_history_size_known =
                 implementation == Implementation::Mainstay || !source_flag.is_empty();
@@ -103,12 +103,12 @@ fn etcdctl_top_and_history_identify_frequently_rewritten_key() {
 
         if implementation == Implementation::Mainstay {
             assert_first_row(
-                &fixture.run_json("top --view keys --window 5m"),
+                &fixture.etcdctl_json("top --view keys --window 5m"),
                 &json!({ "key": key, "operation": "put" }),
             );
         }
 
-        let history = fixture.run_json(&format!("history {key} --diff"));
+        let history = fixture.etcdctl_json(&format!("history {key} --diff"));
         assert_contains(
             &history["summary"].to_string(),
             "The last 20 writes changed only data.beat",
@@ -130,11 +130,11 @@ fn etcdctl_top_attributes_writes_to_client_and_prefix() {
     }
 
     assert_first_row(
-        &fixture.run_json("top --view clients --window 5m"),
+        &fixture.etcdctl_json("top --view clients --window 5m"),
         &json!({ "client": APP_CLIENT, "operation": "put", "prefix": "/locks/jobs/" }),
     );
     assert_contains(
-        &fixture.run_text("top --window 5m"),
+        &fixture.etcdctl_stdout("top --window 5m"),
         "== prefixes ==\n\"put\" on /locks/jobs/",
     );
 }
@@ -148,7 +148,10 @@ fn large_list_requests_are_still_reported_after_restart() {
     }
     for _ in 0..6 {
         let request = list_request("/registry/secrets/");
-        fixture.runtime.block_on(fixture.app.kv().range(request)).expect("the range succeeds");
+        fixture
+            .runtime
+            .block_on(fixture.app_client.kv().range(request))
+            .expect("the range succeeds");
     }
 
     assert_contains(
@@ -159,10 +162,10 @@ fn large_list_requests_are_still_reported_after_restart() {
     fixture.cluster.stop(0);
     fixture.cluster.restart(0);
     assert_first_row(
-        &fixture.run_json("top --view clients --at -1ms --window 5m"),
+        &fixture.etcdctl_json("top --view clients --at -1ms --window 5m"),
         &json!({ "client": APP_CLIENT, "operation": "list all", "prefix": "/registry/secrets/" }),
     );
-    assert_contains(&fixture.run_text("slow --limit 0"), "large lists of app 127.0.0.1");
+    assert_contains(&fixture.etcdctl_stdout("slow --limit 0"), "large lists of app 127.0.0.1");
 }
 
 /// Repeats `inject_fault` until `etcdctl slow` blames `cause` for the latest write to `/slow`. One
@@ -170,7 +173,7 @@ fn large_list_requests_are_still_reported_after_restart() {
 fn wait_for_diagnosis(fixture: &InsightFixture, cause: &str, inject_fault: impl Fn()) {
     until(cause, || {
         inject_fault();
-        let report = fixture.run_json("slow");
+        let report = fixture.etcdctl_json("slow");
         // Filter by key, because etcdctl's own login may be listed as slow too.
         let newest_row = report["rows"]
             .as_array()
@@ -208,7 +211,7 @@ fn slow_request_is_attributed_to_network_after_partition() {
     let fixture = InsightFixture::start(cluster_spec).expect("the Mainstay binary exists");
     wait_for_diagnosis(&fixture, "the network of m1", || {
         fixture.cluster.partition(&[0], &[1, 2]);
-        let app_client = fixture.app.clone();
+        let app_client = fixture.app_client.clone();
         let start_time = Instant::now();
         let put_task = fixture.runtime.spawn(async move {
             app_client.kv().put(pb::PutRequest { key: "/slow".into(), ..Default::default() }).await
@@ -316,11 +319,11 @@ fn etcdctl_top_and_doctor_identify_client_with_most_watchers() {
         fixture.runtime.block_on(connect(&fixture.cluster.nodes[0].endpoint(), "other"));
     let _streams = [
         create_watchers(&other_client, "/registry/pods/", 3),
-        create_watchers(&fixture.app, "/registry/services/", 10_000),
+        create_watchers(&fixture.app_client, "/registry/services/", 10_000),
     ];
 
     assert_first_row(
-        &fixture.run_json("top --view watches"),
+        &fixture.etcdctl_json("top --view watches"),
         &json!({
             "client": APP_CLIENT,
             "prefix": "/registry/services/",
@@ -338,7 +341,7 @@ fn etcdctl_top_and_doctor_report_leases_without_keys() {
         fixture.runtime.block_on(async {
             let mut grants = tokio::task::JoinSet::new();
             for id in 1..=1002 {
-                let mut lease_client = fixture.app.lease();
+                let mut lease_client = fixture.app_client.lease();
                 let ttl = if id > 2 { 3600 } else { 3660 };
                 let request = pb::LeaseGrantRequest { id, ttl };
                 grants.spawn(async move { lease_client.lease_grant(request).await.map(drop) });
@@ -347,9 +350,9 @@ fn etcdctl_top_and_doctor_report_leases_without_keys() {
                 result.expect("the lease is granted");
             }
         });
-        fixture.run_text("put /registry/events/default/e x --lease=1");
+        fixture.etcdctl_stdout("put /registry/events/default/e x --lease=1");
 
-        let report = fixture.run_json("top --view leases");
+        let report = fixture.etcdctl_json("top --view leases");
         assert_first_row(&report, &json!({ "ttl": 3600.0, "leases": 1000, "keys": 0 }));
         assert_contains(&report["rows"].to_string(), "/registry/events/");
         assert_contains(
@@ -373,13 +376,13 @@ fn etcdctl_history_identifies_client_that_deleted_key() {
     fixture.runtime.block_on(app_client.kv().delete_range(request)).expect("the delete succeeds");
     fixture.put("/registry/pods/default/web-8", "{}");
 
-    let report = fixture.run_json("history --prefix /registry/pods/ --deleted");
+    let report = fixture.etcdctl_json("history --prefix /registry/pods/ --deleted");
     assert_first_row(&report, &json!({ "key": key, "revision": 52, "client": APP_CLIENT }));
     assert!(report["rows"][0]["time"].is_string() && report["rows"][1].is_null(), "{report}");
     assert_contains(&report["notes"].to_string(), &format!("etcdctl show --rev 51 {key}"));
-    assert_eq!(fixture.run_json(&format!("show --rev 51 {key}"))["value"]["data"]["n"], "7");
+    assert_eq!(fixture.etcdctl_json(&format!("show --rev 51 {key}"))["value"]["data"]["n"], "7");
     assert_first_row(
-        &fixture.run_json(&format!("history {key}")),
+        &fixture.etcdctl_json(&format!("history {key}")),
         &json!({ "change": "deleted", "client": APP_CLIENT }),
     );
 }
@@ -393,15 +396,17 @@ fn etcdctl_show_decodes_kubernetes_protobuf_value() {
             &b"k8s\0\n\x0f\n\x02v1\x12\tNamespace\x12\x12\n\x06\n\x04prod\x1a\x08\n\x06Active"[..],
         );
 
-        for source_flag in fixture.source_flags() {
-            let yaml = fixture.run_text(&format!("show /registry/namespaces/prod {source_flag}"));
+        for source_flag in fixture.live_and_snapshot_flags() {
+            let yaml =
+                fixture.etcdctl_stdout(&format!("show /registry/namespaces/prod {source_flag}"));
             assert_eq!(
                 yaml,
                 "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: prod\n  resourceVersion: \"52\"\nstatus:\n  phase: Active\n"
             );
             assert_eq!(
-                fixture
-                    .run_text(&format!("show /registry/namespaces/prod --for-apply {source_flag}")),
+                fixture.etcdctl_stdout(&format!(
+                    "show /registry/namespaces/prod --for-apply {source_flag}"
+                )),
                 "{\n  \"apiVersion\": \"v1\",\n  \"kind\": \"Namespace\",\n  \"metadata\": {\n    \"name\": \"prod\"\n  }\n}\n"
             );
         }
@@ -420,7 +425,7 @@ fn doctor_reports_undecodable_object_and_old_encryption_key() {
             );
         }
 
-        for source_flag in fixture.source_flags() {
+        for source_flag in fixture.live_and_snapshot_flags() {
             let flags = format!("--values {source_flag}");
             assert_contains(
                 &fixture.doctor_finding("undecodable", &flags),

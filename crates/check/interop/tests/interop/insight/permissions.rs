@@ -76,7 +76,7 @@ fn diagnostic_commands_print_no_control_bytes_or_secrets() {
         }
     }
 
-    assert_contains(&fixture.run_text(&format!("show --reveal {SECRET_KEY}")), CANARY);
+    assert_contains(&fixture.etcdctl_stdout(&format!("show --reveal {SECRET_KEY}")), CANARY);
     assert_eq!(fixture.run(&format!("show --for-apply {SECRET_KEY}")).stdout, b"");
 }
 
@@ -90,7 +90,7 @@ fn diagnostic_commands_enforce_read_permissions() {
         "role grant-permission dev read /registry/pods/ --prefix",
         "user grant-role dev dev",
     ] {
-        fixture.run_text(line);
+        fixture.etcdctl_stdout(line);
     }
 
     let dev_client = fixture.runtime.block_on(connect(&fixture.cluster.nodes[0].endpoint(), "dev"));

@@ -10,7 +10,7 @@ fn runtime_setting_change_applies_to_all_members_and_expires() {
         InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay; 3]))
             .expect("the Mainstay binary exists");
     let read_setting = |name: &str| {
-        let rows = fixture.run_json("settings list")["rows"].take();
+        let rows = fixture.etcdctl_json("settings list")["rows"].take();
         rows.as_array()
             .expect("an array")
             .iter()
@@ -23,15 +23,15 @@ fn runtime_setting_change_applies_to_all_members_and_expires() {
     assert!(!fixture.run("settings set log-level=debug name=other").status.success());
     assert_eq!(read_setting("log-level"), ["info"; 3]);
 
-    fixture.run_text("settings set warning-unary-request-duration=1us");
-    fixture.run_text("get /a-key-in-the-log");
+    fixture.etcdctl_stdout("settings set warning-unary-request-duration=1us");
+    fixture.etcdctl_stdout("get /a-key-in-the-log");
     until("the slow request is logged", || {
         fixture.cluster.nodes[0].log().contains("/a-key-in-the-log")
     });
     assert_contains(&fixture.doctor_finding("settings", ""), "warning-unary-request-duration");
-    fixture.run_text("settings reset warning-unary-request-duration");
+    fixture.etcdctl_stdout("settings reset warning-unary-request-duration");
 
-    assert_contains(&fixture.run_text("settings set log-level=debug --for 1s"), "debug");
+    assert_contains(&fixture.etcdctl_stdout("settings set log-level=debug --for 1s"), "debug");
     until("the log level has reverted", || read_setting("log-level") == ["info"; 3]);
     assert_eq!(read_setting("warning-unary-request-duration"), ["300ms"; 3]);
 }
@@ -44,7 +44,7 @@ fn prefix_quota_rejects_only_new_keys_when_full() {
     )
     .expect("the Mainstay binary exists");
     let put_4kb = |key: &str| {
-        fixture.runtime.block_on(fixture.app.kv().put(pb::PutRequest {
+        fixture.runtime.block_on(fixture.app_client.kv().put(pb::PutRequest {
             key: key.to_owned().into(),
             value: vec![0; 4000].into(),
             ..Default::default()
@@ -58,9 +58,9 @@ fn prefix_quota_rejects_only_new_keys_when_full() {
     assert_contains(&fixture.doctor_finding("prefix-quota", ""), "/events/");
 
     assert!(put_4kb("/events/0").is_ok() && put_4kb("/elsewhere").is_ok());
-    assert_eq!(fixture.run_text("alarm list"), "");
+    assert_eq!(fixture.etcdctl_stdout("alarm list"), "");
 
-    fixture.run_text("del /events/0 /events/2");
+    fixture.etcdctl_stdout("del /events/0 /events/2");
     assert!(put_4kb("/events/9").is_ok());
 }
 
@@ -75,9 +75,9 @@ fn prefix_quota_accepts_put_right_after_delete_on_another_member() {
         let other_client = connect(&fixture.cluster.nodes[1].endpoint(), "other").await;
         for n in 0..150 {
             let [writer, next_writer] = if n % 2 == 0 {
-                [&fixture.app, &other_client]
+                [&fixture.app_client, &other_client]
             } else {
-                [&other_client, &fixture.app]
+                [&other_client, &fixture.app_client]
             };
 
             put(writer, format!("/q/{n}"), vec![0; 2000]).await;

@@ -5,7 +5,7 @@ use mainstay_interop::{
     mainstay_binary,
 };
 
-use crate::restore::files::assert_same_contents;
+use crate::restore::files::assert_data_dirs_match;
 use crate::restore::support::{MemberProcess, restore, run_ok};
 
 #[test]
@@ -70,7 +70,7 @@ fn restore_accepts_etcd_3_4_snapshot() {
             &["--target-version=3.5"],
         );
         let comparison = std::panic::catch_unwind(|| {
-            assert_same_contents(&converted_spec.data_dir, &reference_spec.data_dir, "3.4")
+            assert_data_dirs_match(&converted_spec.data_dir, &reference_spec.data_dir, "3.4")
         });
         let panic_payload = comparison.expect_err("the cluster versions differ");
         let message =

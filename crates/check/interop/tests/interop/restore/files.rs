@@ -7,11 +7,10 @@ use bytes::Bytes;
 use mainstay_bolt::BoltReader;
 use mainstay_env_os::OsDisk;
 use mainstay_membership::V2Snapshot;
-use mainstay_wal::{SnapshotMark, snap};
+use mainstay_wal::{SnapshotRecord, snap};
 
 /// Asserts that two restored directories have the same WAL, `.snap` file and database rows.
-// RENAME assert_same_contents=assert_data_dirs_match
-pub(crate) fn assert_same_contents(mainstay_dir: &Path, upstream_dir: &Path, context: &str) {
+pub(crate) fn assert_data_dirs_match(mainstay_dir: &Path, upstream_dir: &Path, context: &str) {
     assert_eq!(read_wal(mainstay_dir), read_wal(upstream_dir), "{context}: the WAL");
 
     let (mainstay_metadata, mainstay_store) = read_snap_file(mainstay_dir);
@@ -31,10 +30,10 @@ pub(crate) fn assert_same_contents(mainstay_dir: &Path, upstream_dir: &Path, con
     assert!(mainstay_rows.len() > 10, "{context}: {} rows", mainstay_rows.len());
 }
 
-fn read_wal(dir: &Path) -> (mainstay_wal::WalReplay, Vec<SnapshotMark>) {
+fn read_wal(dir: &Path) -> (mainstay_wal::WalReplay, Vec<SnapshotRecord>) {
     let disk = OsDisk::new();
     let wal_dir = dir.join("member/wal");
-    let replay = mainstay_wal::read(&disk, &wal_dir, &SnapshotMark::default());
+    let replay = mainstay_wal::read(&disk, &wal_dir, &SnapshotRecord::default());
     let replay = replay.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display()));
     let snapshots = mainstay_wal::valid_snapshots(&disk, &wal_dir);
     (replay, snapshots.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display())))

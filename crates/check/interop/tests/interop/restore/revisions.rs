@@ -18,7 +18,7 @@ fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
     let bump_flag = format!("--bump-revision={REVISION_BUMP}");
     let mut hashes = Vec::new();
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let spec = snapshot.start(kind, &format!("bump-{kind:?}"));
+        let spec = snapshot.launch_spec(kind, &format!("bump-{kind:?}"));
         restore(
             &mainstay_binary("etcdutl"),
             &snapshot.file,

@@ -26,11 +26,11 @@ fn check_restore_with_both_servers(
     name: &str,
     extra_flags: &[&str],
 ) {
-    let spec = snapshot.start(EtcdKind::Mainstay, name);
+    let spec = snapshot.launch_spec(EtcdKind::Mainstay, name);
     restore(program, &snapshot.file, &spec, extra_flags);
     let upstream_spec = copy_data_dir(&spec, EtcdKind::Upstream);
-    snapshot.check_serves(&spec, &format!("{name}, Mainstay")).stop();
-    snapshot.check_serves(&upstream_spec, &format!("{name}, 3.5.16")).stop();
+    snapshot.start_and_verify_member(&spec, &format!("{name}, Mainstay")).stop();
+    snapshot.start_and_verify_member(&upstream_spec, &format!("{name}, 3.5.16")).stop();
 
     // After Mainstay has used the directory, 3.5.16 must still accept it.
     let upstream = spec.with_kind(EtcdKind::Upstream).run().expect("the etcd binary exists");
@@ -44,9 +44,10 @@ fn mainstay_tools_restore_etcd_3_5_snapshot() {
     check_restore_with_both_servers(&snapshot, &mainstay_binary("etcdctl"), "etcdctl", &[]);
 
     let wal_dir = snapshot.directory.path().join("elsewhere/wal").display().to_string();
-    let spec = snapshot.start(EtcdKind::Mainstay, "apart").flag(&format!("--wal-dir={wal_dir}"));
+    let spec =
+        snapshot.launch_spec(EtcdKind::Mainstay, "apart").flag(&format!("--wal-dir={wal_dir}"));
     restore(&mainstay_binary("etcdutl"), &snapshot.file, &spec, &[&format!("--wal-dir={wal_dir}")]);
-    snapshot.check_serves(&spec, "wal elsewhere").stop();
+    snapshot.start_and_verify_member(&spec, "wal elsewhere").stop();
 }
 
 #[test]
@@ -70,9 +71,9 @@ fn restore_downgrades_3_7_snapshot_only_with_target_version() {
         &["--target-version", "3.5"],
     );
 
-    let spec = snapshot.start(EtcdKind::Mainstay, "as it is");
+    let spec = snapshot.launch_spec(EtcdKind::Mainstay, "as it is");
     restore(&mainstay_binary("etcdutl"), &snapshot.file, &spec, &[]);
-    let member = snapshot.check_serves(&spec, "3.7");
+    let member = snapshot.start_and_verify_member(&spec, "3.7");
     assert_eq!(snapshot.read_state(&member).cluster_version, "3.7.0");
     member.stop();
 }
@@ -84,7 +85,7 @@ fn restore_of_copied_database_requires_skip_hash_check() {
         let db = snapshot.directory.path().join("copy.db");
         fs::copy(snapshot.data_dir.join("member/snap/db"), &db).expect("the file is copied");
 
-        let spec = snapshot.start(EtcdKind::Mainstay, "copy");
+        let spec = snapshot.launch_spec(EtcdKind::Mainstay, "copy");
         let args = restore_args(&db, &spec);
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let output = run(&mainstay_binary("etcdutl"), &args);
@@ -94,7 +95,7 @@ fn restore_of_copied_database_requires_skip_hash_check() {
         assert!(!spec.data_dir.exists());
 
         restore(&mainstay_binary("etcdutl"), &db, &spec, &["--skip-hash-check"]);
-        snapshot.check_serves(&spec, &format!("a copy of {kind:?}'s db")).stop();
+        snapshot.start_and_verify_member(&spec, &format!("a copy of {kind:?}'s db")).stop();
     }
 }
 

@@ -125,14 +125,16 @@ impl SavedSnapshot {
     }
 
     /// Returns the settings for a restored member whose data directory is `name`.
-    // RENAME start=launch_spec
-    pub(crate) fn start(&self, kind: EtcdKind, name: &str) -> LaunchSpec {
+    pub(crate) fn launch_spec(&self, kind: EtcdKind, name: &str) -> LaunchSpec {
         LaunchSpec::new(kind, &self.directory.path().join(name))
     }
 
     /// Starts a restored member, and checks that it has the saved state and accepts writes.
-    // RENAME check_serves=start_and_verify_member
-    pub(crate) fn check_serves(&self, spec: &LaunchSpec, context: &str) -> StandaloneMember {
+    pub(crate) fn start_and_verify_member(
+        &self,
+        spec: &LaunchSpec,
+        context: &str,
+    ) -> StandaloneMember {
         let member = spec.run().expect("the etcd binary exists");
         self.check_state_matches(&member, context);
 

@@ -8,7 +8,7 @@ use mainstay_interop::{
 };
 use mainstay_testing::MemberPorts;
 
-use crate::restore::files::assert_same_contents;
+use crate::restore::files::assert_data_dirs_match;
 use crate::restore::support::{MemberProcess, TIMEOUT, run, run_ok, save_snapshot};
 
 /// Directories and ports of a three-member cluster. Each restore tool gets its own set of data
@@ -125,7 +125,7 @@ fn three_members_restored_from_one_snapshot_form_cluster() {
         cluster.restore(&upstream_etcdutl, "upstream", &snapshot.file, &[]);
         for member in 0..3 {
             let context = format!("{kind:?}'s file, member {member}");
-            assert_same_contents(
+            assert_data_dirs_match(
                 &cluster.data_dir("mainstay", member),
                 &cluster.data_dir("upstream", member),
                 &context,
@@ -160,7 +160,7 @@ fn restore_with_bump_revision_writes_same_files_as_upstream() {
     cluster.restore(&mainstay_binary("etcdutl"), "mainstay", &snapshot.file, &extra_flags);
     cluster.restore(&upstream_etcdutl, "upstream", &snapshot.file, &extra_flags);
     for member in 0..3 {
-        assert_same_contents(
+        assert_data_dirs_match(
             &cluster.data_dir("mainstay", member),
             &cluster.data_dir("upstream", member),
             &format!("member {member}"),

@@ -104,7 +104,7 @@ impl WorkloadClients {
         };
         WorkloadClients {
             shared: Arc::new(shared),
-            options: ClientOptions { login, ..long_timeouts::options() },
+            options: ClientOptions { credentials: login, ..long_timeouts::options() },
             tasks: BTreeMap::new(),
             runtime: runtime_builder
                 .worker_threads(1)

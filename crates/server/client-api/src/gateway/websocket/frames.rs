@@ -14,15 +14,14 @@ use tungstenite::{Error, Message, WebSocket};
 pub(super) const READ_BYTES: usize = 4096;
 
 /// Input that has not been decoded yet, and output frames that have not been sent yet.
-// RENAME Buffers=SocketBuffers
-pub(crate) struct Buffers {
+pub(crate) struct SocketBuffers {
     pub(crate) inbox: BytesMut,
     pub(crate) outbox: BytesMut,
     /// Number of bytes consumed from the inbox for the message that is still incomplete.
     pub(crate) partial_message_len: usize,
 }
 
-impl io::Read for Buffers {
+impl io::Read for SocketBuffers {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let count = buf.len().min(self.inbox.len());
         if count == 0 {
@@ -34,7 +33,7 @@ impl io::Read for Buffers {
     }
 }
 
-impl io::Write for Buffers {
+impl io::Write for SocketBuffers {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.outbox.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -49,14 +48,17 @@ impl io::Write for Buffers {
 pub(crate) fn new_server_protocol(
     buffered_input: &[u8],
     max_message_bytes: usize,
-) -> WebSocket<Buffers> {
+) -> WebSocket<SocketBuffers> {
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
         .write_buffer_size(0)
         .max_message_size(Some(max_message_bytes))
         .max_frame_size(Some(max_message_bytes));
-    let buffers =
-        Buffers { inbox: buffered_input.into(), outbox: BytesMut::new(), partial_message_len: 0 };
+    let buffers = SocketBuffers {
+        inbox: buffered_input.into(),
+        outbox: BytesMut::new(),
+        partial_message_len: 0,
+    };
     WebSocket::from_raw_socket(buffers, Role::Server, Some(config))
 }
 
@@ -73,7 +75,7 @@ pub(crate) enum DecodeOutcome {
     Refused(CloseCode),
 }
 
-pub(crate) fn decode(protocol: &mut WebSocket<Buffers>) -> DecodeOutcome {
+pub(crate) fn decode(protocol: &mut WebSocket<SocketBuffers>) -> DecodeOutcome {
     let read_result = protocol.read();
     // Writing to memory fails only once the session is closed.
     let _ = protocol.flush();

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::matrix::expected_access_and_request;
 use super::*;
 use crate::api::{Protocol, RpcCall};
-use crate::audit::PendingRecord;
+use crate::audit::PendingAuditRecord;
 use crate::tests::client::{GrpcClient, http_get, run, wait_until};
 use crate::tests::gateway::post_json;
 use crate::tests::listeners::create_temp_dir;
@@ -274,7 +274,7 @@ fn waiting_calls_do_not_use_up_audit_log_capacity() {
         let mut pending_records = Vec::new();
         for _ in 0..=AUDIT_RECORDS_WAITING_MAX {
             let record =
-                PendingRecord::new(Some(&fixture.audit_log), &call, None).expect("recorded");
+                PendingAuditRecord::new(Some(&fixture.audit_log), &call, None).expect("recorded");
             tokio::time::timeout(TIMEOUT, record.wait_for_capacity())
                 .await
                 .expect("a free audit log slot");

@@ -543,9 +543,14 @@ fn lease_renewal_does_not_wait_for_applier_after_unrelated_role_change() {
             *state.auth.lock() = member.auth();
             let request = pb::LeaseKeepAliveRequest { id };
             let keys = async { Ok(vec!["b".into()]) };
-            crate::authz::authorize_renewal(&fake_server.member, &caller, request, keys)
-                .await
-                .is_ok()
+            crate::authz::authorize_renewal_with_leader_fallback(
+                &fake_server.member,
+                &caller,
+                request,
+                keys,
+            )
+            .await
+            .is_ok()
         };
 
         call_auth(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_tls::TlsMaterial;
+use mainstay_tls::TlsFileKind;
 use rcgen::{DistinguishedName, ExtendedKeyUsagePurpose, date_time_ymd};
 use rustls::{CipherSuite, ProtocolVersion};
 use tokio::io::AsyncWriteExt as _;
@@ -326,7 +326,7 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
         // The file is reloaded even though no client connects.
         let renewed_expiry = 1_956_528_000;
         let is_certificate =
-            |entry: &mainstay_tls::TlsFileExpiry| entry.material == TlsMaterial::Certificate;
+            |entry: &mainstay_tls::TlsFileExpiry| entry.kind == TlsFileKind::Certificate;
         wait_until(|| {
             expiry_tracker
                 .entries()

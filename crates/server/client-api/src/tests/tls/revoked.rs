@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
-use mainstay_tls::{TlsExpiryTracker, TlsMaterial};
+use mainstay_tls::{TlsExpiryTracker, TlsFileKind};
 use mainstay_types::base64;
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber};
 use rustls::HandshakeKind;
@@ -359,15 +359,15 @@ fn overdue_crl_stays_in_effect() {
     let entries = expiry_tracker.entries();
     let crl_entry = entries
         .iter()
-        .find(|entry| entry.material == TlsMaterial::Revocations)
+        .find(|entry| entry.kind == TlsFileKind::Revocations)
         .expect("the CRL's expiry is tracked");
     assert_eq!(crl_entry.expires_at, 1_609_459_200, "2021-01-01");
     assert_eq!(crl_entry.side, "client");
 
-    let material_kinds: Vec<TlsMaterial> = entries.iter().map(|entry| entry.material).collect();
+    let material_kinds: Vec<TlsFileKind> = entries.iter().map(|entry| entry.kind).collect();
     assert_eq!(
         material_kinds,
-        [TlsMaterial::Certificate, TlsMaterial::Authority, TlsMaterial::Revocations]
+        [TlsFileKind::Certificate, TlsFileKind::Authority, TlsFileKind::Revocations]
     );
 }
 

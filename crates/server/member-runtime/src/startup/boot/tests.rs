@@ -13,7 +13,7 @@ use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::Message as _;
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
-use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
+use mainstay_wal::{SnapshotRecord, Wal, WalMetadata, WalOptions, snap};
 
 use super::{BootError, BootHooks, BootedMember, boot};
 use crate::RuntimeOptions;
@@ -127,7 +127,10 @@ fn boot_without_snap_files_uses_wal_snapshot_record() {
     let rebooted_member = boot_member(&disk, &options);
     assert_eq!(rebooted_member.identity, original_member.identity);
     assert_eq!(rebooted_member.applied_index, original_member.applied_index);
-    assert_eq!(rebooted_member.machine.conf_state(), original_member.machine.conf_state());
+    assert_eq!(
+        rebooted_member.state_machine.conf_state(),
+        original_member.state_machine.conf_state()
+    );
     let status = rebooted_member.raft_node.status();
     let expected_status = original_member.raft_node.status();
     assert_eq!(
@@ -153,10 +156,10 @@ fn log_opens_at_received_snapshot_when_snap_file_is_missing() {
 
     let conf_state = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
     let snapshot_record =
-        SnapshotMark { index: Index(9), term: Term(1), conf_state: Some(conf_state.clone()) };
+        SnapshotRecord { index: Index(9), term: Term(1), conf_state: Some(conf_state.clone()) };
     wal.save_received_snapshot(&snapshot_record, Some(hard_state(9))).expect("the save succeeds");
     wal.save(Some(&hard_state(10)), &[entry(10)], true).expect("the save succeeds");
-    wal.save_snapshot(&SnapshotMark { index: Index(2), ..snapshot_record })
+    wal.save_snapshot(&SnapshotRecord { index: Index(2), ..snapshot_record })
         .expect("the save succeeds");
     drop(wal);
     disk.create_dir_all(&options.snap_path()).expect("the directory is created");
@@ -174,7 +177,7 @@ fn log_opens_at_received_snapshot_when_snap_file_is_missing() {
 
 fn empty_state_machine() -> StateMachine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("the member boots").machine
+    boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("the member boots").state_machine
 }
 
 /// The membership must account for configuration changes that were rejected or not yet applied.
@@ -467,7 +470,7 @@ fn index_checkpoint_load_fails_on_sync_error() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     TestMember::start(&disk, &options).stop();
-    let BootedMember { machine: state_machine, identity, .. } = boot_member(&disk.copy(), &options);
+    let BootedMember { state_machine, identity, .. } = boot_member(&disk.copy(), &options);
 
     let mut checkpoint_bytes = Vec::new();
     let mut append_block = |block: &[u8]| std::io::Write::write_all(&mut checkpoint_bytes, block);

@@ -69,7 +69,7 @@ impl RepairContext<'_> {
 
         // The readable part of the log may contain an even higher term.
         let term = term.max(log.highest_term());
-        lost_log_marker::write(self.disk, self.options, log.identity, term)
+        lost_log_marker::write_marker(self.disk, self.options, log.identity, term)
     }
 
     /// Returns the highest term of all other members, updating `peers` as more are discovered.

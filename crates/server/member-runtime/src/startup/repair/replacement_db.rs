@@ -152,7 +152,7 @@ impl RepairContext<'_> {
         let mut request = DbRequest {
             identity: log.identity,
             peers,
-            min_index: min_replacement_db_index(log.min_db_applied_index()),
+            min_applied_index: min_replacement_db_index(log.min_db_applied_index()),
             unusable_donors: Vec::new(),
         };
         let deadline = Instant::now() + self.options.repair_timeout;

@@ -1,13 +1,13 @@
 //! Recovers a member without peers from its own files.
 //!
 //! No other member relies on its vote or its entries, so its log can restart after the database's
-//! last applied entry ([`LogContinuation`]). A missing database counts as an empty one. The member
+//! last applied entry ([`RecoverableLog`]). A missing database counts as an empty one. The member
 //! recovers automatically if nothing is lost, or if upstream etcd would also start. Any other loss
 //! is left to the operator, who may have a better copy.
 
 use mainstay_raft::Snapshot;
 use mainstay_types::Index;
-use mainstay_wal::recovery::{DbPosition, LogContinuation};
+use mainstay_wal::recovery::{DbPosition, RecoverableLog};
 use mainstay_wal::{WalMetadata, snap};
 
 use super::RepairContext;
@@ -35,10 +35,10 @@ impl RepairContext<'_> {
         let (applied_index, applied_term) = read_applied_position(disk, self.options);
         let db_position =
             DbPosition { index: applied_index, term: applied_term, is_only_voter: true };
-        let log = LogContinuation::read(disk, &wal_dir, &snap_dir, db_position)?;
-        let Ok(log_owner) = log.check() else { return Ok(false) };
+        let log = RecoverableLog::read(disk, &wal_dir, &snap_dir, db_position)?;
+        let Ok(log_owner) = log.check_matches_db() else { return Ok(false) };
 
-        let loss = log.loss();
+        let loss = log.lost_entries();
         // Without a database, only a complete log proves that no member was ever added.
         if log.mentions_other_members() || (applied_index == Index(0) && loss.is_some()) {
             return Ok(false);
@@ -63,15 +63,17 @@ impl RepairContext<'_> {
             return Err(self.not_repaired_error(damage, reason));
         }
 
-        let Ok(new_log) = log.new_log(snapshot.conf_state.clone()) else { return Ok(false) };
-        snapshot.term = new_log.mark.term;
+        let Ok(new_log) = log.build_replacement_log(snapshot.conf_state.clone()) else {
+            return Ok(false);
+        };
+        snapshot.term = new_log.snapshot_record.term;
 
         // Warn before replacing the log. After a crash, the next startup could not detect the loss.
         if let Some(loss) = loss {
             warn_about_lost_entries(self.options, loss);
         }
         let last_index = log.last_index();
-        snap::restart_at(disk, &snap_dir, &snapshot)?;
+        snap::reset_to_snapshot(disk, &snap_dir, &snapshot)?;
         log.replace(disk, &wal_dir, &new_log)?;
         mainstay_events::emit!(
             self.options.events,

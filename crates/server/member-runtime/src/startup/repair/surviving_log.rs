@@ -9,7 +9,7 @@ use mainstay_raft::{ConfChangeKind, ConfChangeV2, Entry, HardState, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
 use mainstay_wal::salvage::SalvagedLog;
 use mainstay_wal::snap::SnapName;
-use mainstay_wal::{SnapshotMark, Wal, WalError, WalMetadata, WalOptions, snap};
+use mainstay_wal::{SnapshotRecord, Wal, WalError, WalMetadata, WalOptions, snap};
 
 use super::RepairContext;
 use super::replacement_db::PeerUrls;
@@ -89,7 +89,7 @@ impl SurvivingLog {
         // if it failed on other damage first.
         let (applied_index, applied_term) = read_applied_position(&**repair.disk, repair.options);
         let covers_applied_index = applied_index <= log.last_index().max(log.min_db_applied_index)
-            && !mainstay_wal::has_replaced_entry(
+            && !mainstay_wal::has_stale_entry_at_applied_index(
                 &log.entries,
                 log.hard_state.commit,
                 (applied_index, applied_term),
@@ -110,7 +110,7 @@ impl SurvivingLog {
         match SurvivingLog::open_intact(repair) {
             Err(BootError::Wal(error)) if error.is_corrupt() => SurvivingLog::open_damaged(repair),
             Ok(SurvivingLog { log: LogState::Intact(wal), .. })
-                if is_log_truncated || wal.may_lack_end() =>
+                if is_log_truncated || wal.may_be_missing_last_segment() =>
             {
                 drop(wal);
                 SurvivingLog::open_without_newest_segment(repair)
@@ -145,7 +145,8 @@ impl SurvivingLog {
 
     fn open_without_newest_segment(repair: &RepairContext<'_>) -> Result<SurvivingLog, BootError> {
         tracing::warn!("the newest segment of the log may be missing");
-        let salvaged_log = SalvagedLog::open_without_end(repair.disk, &repair.options.wal_path())?;
+        let salvaged_log =
+            SalvagedLog::open_with_lost_end(repair.disk, &repair.options.wal_path())?;
         SurvivingLog::from_salvage(repair, salvaged_log, LogEnd::Missing)
     }
 
@@ -155,7 +156,7 @@ impl SurvivingLog {
 
         match SalvagedLog::open(repair.disk, &wal_dir, applied_index) {
             Err(error) if error.is_corrupt() => {
-                let salvaged_log = match SalvagedLog::open_without_end(repair.disk, &wal_dir) {
+                let salvaged_log = match SalvagedLog::open_with_lost_end(repair.disk, &wal_dir) {
                     Err(error) if error.is_corrupt() => {
                         let reason = "the damaged part names the member and its cluster";
                         return Err(repair.not_repaired_error(error.to_string(), reason));
@@ -179,14 +180,14 @@ impl SurvivingLog {
         // The record of the last snapshot may have been lost with the end of the log. Any `.snap`
         // file will do in that case, because it is only needed to find the other members.
         let snapshot_records = if is_end_known {
-            salvaged_log.snapshot_marks()
+            salvaged_log.snapshot_records()
         } else {
             snapshot_records_from_files(&snap::list(&**repair.disk, &snap_dir)?)
         };
         let (snapshot, _) = snap::load_newest(&**repair.disk, &snap_dir, &snapshot_records)?;
 
         if is_end_known {
-            for damage in salvaged_log.damage() {
+            for damage in salvaged_log.damage_errors() {
                 tracing::warn!(error = %damage, "the log is intact after the damage");
             }
         }
@@ -197,7 +198,7 @@ impl SurvivingLog {
             // If the end of the log is lost, any non-empty database will do, because the leader
             // resends all entries that follow it.
             min_db_applied_index: if is_end_known {
-                snapshot_index.max(salvaged_log.min_index())
+                snapshot_index.max(salvaged_log.required_snapshot_index())
             } else {
                 Index(1)
             },
@@ -330,7 +331,7 @@ impl SurvivingLog {
                 let last_index =
                     kept_entries.last().map_or(snapshot_record.index, |entry| entry.index);
                 let commit_index = hard_state.commit.clamp(snapshot_record.index, last_index);
-                salvaged_log.restart(
+                salvaged_log.restart_from_snapshot(
                     repair.disk,
                     &snapshot_record,
                     HardState { commit: commit_index, ..hard_state },
@@ -407,9 +408,9 @@ fn with_min_term(state: HardState, term: Term) -> HardState {
     HardState { term, vote: MemberId::NONE, ..state }
 }
 
-fn snapshot_records_from_files(files: &[SnapName]) -> Vec<SnapshotMark> {
+fn snapshot_records_from_files(files: &[SnapName]) -> Vec<SnapshotRecord> {
     let to_record =
-        |file: &SnapName| SnapshotMark { index: file.index, term: file.term, conf_state: None };
+        |file: &SnapName| SnapshotRecord { index: file.index, term: file.term, conf_state: None };
     files.iter().map(to_record).collect()
 }
 

@@ -10,7 +10,7 @@ use mainstay_env_sim::{CrashEffect, SimDisk};
 use mainstay_membership::{Member, Membership, MembershipChange};
 use mainstay_raft::{ConfState, Entry, HardState, Message};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
-use mainstay_wal::SnapshotMark;
+use mainstay_wal::SnapshotRecord;
 
 use super::*;
 use crate::NoPeers;
@@ -54,7 +54,7 @@ impl Transport for FakeDonor {
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<FetchedDb, PeerFetchError> {
         self.requests.lock().expect("the lock is not poisoned").push(request.clone());
-        if request.min_index > self.index {
+        if request.min_applied_index > self.index {
             return Err(PeerFetchError::Temporary(format!("only {} is applied", self.index)));
         }
 
@@ -166,7 +166,7 @@ fn read_persisted_state(disk: &SimDisk) -> PersistedState {
         hard_state: booted_member.wal.hard_state(),
         last_index: booted_member.wal.last_index(),
         applied_index: booted_member.applied_index,
-        revision: booted_member.machine.view().revision(),
+        revision: booted_member.state_machine.view().revision(),
     }
 }
 
@@ -273,7 +273,7 @@ fn assert_nothing_lost(case: &str, booted_member: &BootedMember, original_state:
 
     // All entries are committed, so count each unapplied one as a future revision.
     let unapplied_count = last_index.0 - booted_member.applied_index.0;
-    let revision = booted_member.machine.view().revision()
+    let revision = booted_member.state_machine.view().revision()
         + i64::try_from(unapplied_count).expect("the value is in range");
     assert!(
         revision >= original_state.revision,
@@ -394,7 +394,7 @@ fn interrupted_repair_never_exposes_corrupt_values() {
     for disk in std::mem::take(&mut *disk_copies.lock().unwrap()) {
         let (booted_member, _) = boot_with_donor(&disk, &fixture.same_index_donor).unwrap();
         assert_eq!(
-            booted_member.machine.view().get(b"k0").unwrap().unwrap().value,
+            booted_member.state_machine.view().get(b"k0").unwrap().unwrap().value,
             vec![b'v'; 300]
         );
     }
@@ -450,7 +450,8 @@ fn repair_rejects_lagging_db_if_log_ends_with_snapshot() {
 
     let lagging_donor = donor_from_disk(&disk);
     let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
-    let snapshot_record = SnapshotMark { index: Index(900), term: lagging_donor.term, conf_state };
+    let snapshot_record =
+        SnapshotRecord { index: Index(900), term: lagging_donor.term, conf_state };
 
     let mut unexpected_boots = Vec::new();
     for case in ["cut before its commit", "without its .snap file"] {

@@ -327,7 +327,7 @@ impl Committer {
                 pack_leaves: request.pass_count == 1,
             },
         };
-        self.backend.shrink(goal).map_err(CommitterError::from_backend)?;
+        self.backend.start_shrinking(goal).map_err(CommitterError::from_backend)?;
 
         let is_follow_up_pass = request.as_ref().is_some_and(|request| request.pass_count > 1);
         let mut defrag = RunningDefrag {
@@ -379,7 +379,7 @@ impl Committer {
         if let Some(defrag) = &mut self.online_defrag.running {
             defrag.blocked_since = None;
             if let Some(request) = &mut defrag.request
-                && let Some(rewritten_size) = self.backend.rewritten_size()
+                && let Some(rewritten_size) = self.backend.estimated_defragmented_size()
             {
                 request.rewrite_savings_bytes =
                     self.backend.size_in_use().saturating_sub(rewritten_size);

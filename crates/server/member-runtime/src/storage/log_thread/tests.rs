@@ -40,16 +40,14 @@ fn leader_snapshot() -> (Snapshot, Vec<u8>) {
     let bootstrap = Bootstrap::New { local_id: MemberId(1), members: members() };
     let options = RuntimeOptions { data_dir: "/m".into(), bootstrap, ..RuntimeOptions::default() };
     let booted = boot_member(&SimDisk::new(1), &options).expect("the member is created");
-    let BootedMember { mut raft_node, machine: mut state_machine, .. } = booted;
+    let BootedMember { mut raft_node, mut state_machine, .. } = booted;
 
     let mut effects = Vec::new();
     raft_node.flush(&mut effects);
     while !effects.is_empty() {
         for effect in std::mem::take(&mut effects) {
             match effect {
-                Effect::Persist { mark: write_id, .. } => {
-                    raft_node.feed(RaftInput::Persisted(write_id))
-                }
+                Effect::Persist { write_id, .. } => raft_node.feed(RaftInput::Persisted(write_id)),
                 Effect::Apply(entries) => {
                     for entry in &entries {
                         let batch = state_machine
@@ -70,7 +68,7 @@ fn leader_snapshot() -> (Snapshot, Vec<u8>) {
     state_machine.backend().commit().expect("the commit succeeds");
     let CommittedState { snapshot, reader } =
         committed_state(state_machine.backend()).expect("the read succeeds");
-    let db_file = reader.file_image();
+    let db_file = reader.export_db();
     let mut db = vec![0; usize::try_from(db_file.len()).expect("the value is in range")];
     db_file.read_at(0, &mut db).expect("the read succeeds");
     (snapshot, db)

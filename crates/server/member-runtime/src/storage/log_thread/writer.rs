@@ -14,7 +14,7 @@ use mainstay_failpoints::fail_point;
 use mainstay_raft::{Entry, HardState, Message, Snapshot, WriteId};
 use mainstay_types::Index;
 use mainstay_types::limits::{KEPT_LOG_FREE_BYTES_MIN, LOG_RESERVE_BYTES};
-use mainstay_wal::{SnapshotMark, Wal, WalError, WritePhase, snap};
+use mainstay_wal::{SnapshotRecord, Wal, WalError, WritePhase, snap};
 
 use super::progress::{SLOW_SYNC_THRESHOLD, SyncProgress};
 use crate::archive::ArchiveLink;
@@ -60,7 +60,7 @@ pub(super) struct PersistBatch {
     entries: Vec<Entry>,
     pub(super) must_sync: bool,
     /// Record of this member's own snapshot, written last.
-    pub(super) local_snapshot: Option<SnapshotMark>,
+    pub(super) local_snapshot: Option<SnapshotRecord>,
     /// Index up to which segments are released once the batch is durable.
     release_index: Option<Index>,
     pub(super) then_send: Vec<Message>,
@@ -242,7 +242,7 @@ impl LogWriter {
         snapshot: &Snapshot,
         hard_state: Option<HardState>,
     ) -> Result<(), WalError> {
-        let snapshot_record = SnapshotMark {
+        let snapshot_record = SnapshotRecord {
             index: snapshot.index,
             term: snapshot.term,
             conf_state: Some(snapshot.conf_state.clone()),
@@ -260,7 +260,7 @@ impl LogWriter {
         Ok(())
     }
 
-    fn record_local_snapshot(&mut self, snapshot_record: &SnapshotMark) -> Result<(), WalError> {
+    fn record_local_snapshot(&mut self, snapshot_record: &SnapshotRecord) -> Result<(), WalError> {
         let hard_state = self.wal.hard_state();
         if hard_state.commit < snapshot_record.index {
             // Applied entries are committed. Unless the log records that, startup after a crash
@@ -276,7 +276,7 @@ impl LogWriter {
     /// Releases the segments before `index` and purges old ones. Segments that the archive or a
     /// follower needs are kept as long as there is enough free space.
     fn release_segments(&mut self, index: Index) -> Result<(), WalError> {
-        self.wal.release_to(index)?;
+        self.wal.release_segments_before(index)?;
         if self.max_wals == 0 {
             return Ok(());
         }

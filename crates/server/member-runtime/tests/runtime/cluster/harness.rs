@@ -90,7 +90,7 @@ impl Transport for TestTransport {
                 });
 
             if let Some(handle) = network.reachable_handle(local_id, local_id) {
-                handle.snapshot_sent(recipient, is_delivered);
+                handle.report_snapshot_sent(recipient, is_delivered);
             }
         });
     }

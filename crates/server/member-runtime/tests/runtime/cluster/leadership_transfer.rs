@@ -47,7 +47,7 @@ fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
     let initial_expired_count = expired_count(&old_leader);
     let expire_lease = async {
         // This query is queued after the transfer, so the transfer has started when it returns.
-        old_leader.progress().await.expect("member is running");
+        old_leader.replication_progress().await.expect("member is running");
         cluster.clock.advance_and_resume(Duration::from_secs(ttl.unsigned_abs()));
         until("the old leader tries to revoke the lease", || {
             expired_count(&old_leader) > initial_expired_count

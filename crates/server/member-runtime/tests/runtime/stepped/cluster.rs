@@ -324,7 +324,7 @@ impl SteppedCluster {
         });
 
         if let Some(sender) = db.and(find_handle(sender_id)) {
-            sender.snapshot_sent(recipient_id, is_delivered);
+            sender.report_snapshot_sent(recipient_id, is_delivered);
         }
     }
 }

@@ -24,7 +24,7 @@ fn entries_loaded_at_startup_are_bounded_by_snapshot_byte_limit() {
         }
         cluster.crash(0);
         cluster.start(0);
-        let log_memory = cluster.member(0).raft_node().memory();
+        let log_memory = cluster.member(0).raft_node().memory_usage();
         assert!(log_memory.applied + log_memory.unapplied < 2 * LIMIT_BYTES, "{log_memory:?}");
     }
 }
@@ -45,7 +45,7 @@ fn follower_catches_up_after_peers_drop_old_entries_at_startup() {
         cluster.crash(index);
         cluster.nodes[index].options.limits.snapshot = LIMIT_BYTES;
         cluster.start(index);
-        assert!(cluster.member(index).raft_node().memory().applied < LIMIT_BYTES);
+        assert!(cluster.member(index).raft_node().memory_usage().applied < LIMIT_BYTES);
     }
 
     cluster.start(lagging_follower);
@@ -68,7 +68,7 @@ fn follower_catches_up_from_wal_after_entries_are_evicted_from_memory() {
     for _ in 0..150 {
         cluster.put(leader, 20_000).expect("put succeeds");
     }
-    assert!(cluster.member(leader).raft_node().memory().applied <= limits.catchup);
+    assert!(cluster.member(leader).raft_node().memory_usage().applied <= limits.catchup);
 
     cluster.nodes[leader].stalled_parts = vec![PartName::Committer];
     cluster.start(lagging_follower);
@@ -82,6 +82,7 @@ fn follower_catches_up_from_wal_after_entries_are_evicted_from_memory() {
 fn byte_limits_use_at_most_half_of_small_container_memory() {
     let limits = ByteLimits::for_memory(512 << 20);
     let typical_bytes = limits.catchup + limits.proposals + limits.backlog + 2 * limits.overlay;
-    let worst_case_bytes = limits.catchup + limits.overlay_on_full_disk() + limits.snapshot;
+    let worst_case_bytes =
+        limits.catchup + limits.buffered_rows_limit_on_full_disk() + limits.snapshot;
     assert!(typical_bytes <= 64 << 20 && worst_case_bytes <= 256 << 20, "{limits:?}");
 }

@@ -51,7 +51,7 @@ fn entries_from_old_etcd_version_are_dropped_once_auth_is_enabled() {
     let handle = cluster.handle(leader);
     let follower = cluster.handle((leader + 1) % 3);
     let old_version = "3.5.16".parse().expect("version is valid");
-    assert_eq!(follower.version_refusal(cluster.nodes[leader].id, old_version), None);
+    assert_eq!(follower.peer_rejection_reason(cluster.nodes[leader].id, old_version), None);
 
     let root = "root".to_owned();
     let options = Some(authpb::UserAddOptions { no_password: true });
@@ -84,7 +84,7 @@ fn follower_drops_entries_after_auth_enable_from_old_etcd_leader() {
     let unknown_leader = MemberId(77);
     let term = Term(status.term.0 + 1);
     assert_eq!(
-        follower.version_refusal(unknown_leader, "3.5.16".parse().expect("version is valid")),
+        follower.peer_rejection_reason(unknown_leader, "3.5.16".parse().expect("version is valid")),
         None
     );
 

@@ -241,7 +241,7 @@ pub(crate) fn watch_after_revocation(kind: EtcdKind) -> Vulnerabilities {
             add_user(&root, name).await;
             let request = pb::AuthUserGrantRoleRequest { user: name.into(), role: "alice".into() };
             let path = "/etcdserverpb.Auth/UserGrantRole";
-            let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &request).await;
+            let _: pb::AuthUserGrantRoleResponse = root.call_and_decode(path, &request).await;
 
             let user = target.connect_as(name).await;
             let mut stream = open_watch(&user).await;
@@ -303,7 +303,7 @@ pub(crate) fn use_token_after_revocation(kind: EtcdKind) -> Vulnerabilities {
         for name in ["alice", "carol"] {
             let request = pb::AuthUserRevokeRoleRequest { name: name.into(), role: name.into() };
             let path = "/etcdserverpb.Auth/UserRevokeRole";
-            let _: pb::AuthUserRevokeRoleResponse = root.request_ok(path, &request).await;
+            let _: pb::AuthUserRevokeRoleResponse = root.call_and_decode(path, &request).await;
         }
 
         let range_request = |serializable| pb::RangeRequest {

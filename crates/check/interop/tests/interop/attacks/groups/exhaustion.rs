@@ -192,7 +192,7 @@ pub(crate) fn expire_many_leases(kind: EtcdKind) -> Vulnerabilities {
 
             let request = pb::LeaseLeasesRequest {};
             let response: pb::LeaseLeasesResponse =
-                client.request_ok("/etcdserverpb.Lease/LeaseLeases", &request).await;
+                client.call_and_decode("/etcdserverpb.Lease/LeaseLeases", &request).await;
             if response.leases.is_empty() {
                 break;
             }

@@ -248,14 +248,15 @@ pub(crate) fn bypass_auth_during_nospace(kind: EtcdKind) -> Vulnerabilities {
             assert!(put_count < 200, "the quota is never used up");
             // The quota only counts committed rows, and a Hash request forces a commit.
             if put_count % 25 == 0 {
-                let _: pb::HashResponse =
-                    root.request_ok("/etcdserverpb.Maintenance/Hash", &pb::HashRequest {}).await;
+                let _: pb::HashResponse = root
+                    .call_and_decode("/etcdserverpb.Maintenance/Hash", &pb::HashRequest {})
+                    .await;
             }
         }
 
         let list_request = pb::AlarmRequest::default();
         let alarms: pb::AlarmResponse =
-            root.request_ok("/etcdserverpb.Maintenance/Alarm", &list_request).await;
+            root.call_and_decode("/etcdserverpb.Maintenance/Alarm", &list_request).await;
         assert_eq!(alarms.alarms.len(), 1, "{alarms:?}");
 
         for (caller, client) in [("alice", &alice), ("bob", &bob)] {
@@ -322,7 +323,7 @@ pub(crate) fn use_lease_of_other_user(kind: EtcdKind) -> Vulnerabilities {
         }
 
         let leased_range: pb::RangeResponse =
-            root.request_ok(RANGE_PATH, &range_request(LEASED_KEY, "")).await;
+            root.call_and_decode(RANGE_PATH, &range_request(LEASED_KEY, "")).await;
         report_if(&mut findings, leased_range.kvs.is_empty(), || {
             "root's leased key is gone".to_owned()
         });

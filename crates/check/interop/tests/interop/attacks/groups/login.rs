@@ -181,7 +181,7 @@ async fn add_user_with_root_role(root: &AttackClient, name: &str) {
     add_user(root, name).await;
     let grant_request = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
     let path = "/etcdserverpb.Auth/UserGrantRole";
-    let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &grant_request).await;
+    let _: pb::AuthUserGrantRoleResponse = root.call_and_decode(path, &grant_request).await;
 }
 
 /// Uses old tokens after a password change, and after a user was deleted and recreated.
@@ -202,11 +202,11 @@ async fn use_invalidated_tokens(root: &AttackClient, client: &AttackClient) -> V
         ..Default::default()
     };
     let path = "/etcdserverpb.Auth/UserChangePassword";
-    let _: pb::AuthUserChangePasswordResponse = root.request_ok(path, &change_request).await;
+    let _: pb::AuthUserChangePasswordResponse = root.call_and_decode(path, &change_request).await;
 
     let delete_request = pb::AuthUserDeleteRequest { name: "erin".into() };
     let _: pb::AuthUserDeleteResponse =
-        root.request_ok("/etcdserverpb.Auth/UserDelete", &delete_request).await;
+        root.call_and_decode("/etcdserverpb.Auth/UserDelete", &delete_request).await;
 
     // The recreated user may read the key, so only an invalid token can make the read fail.
     add_user_with_root_role(root, "erin").await;
@@ -293,7 +293,7 @@ pub(crate) fn search_outputs_for_secrets(kind: EtcdKind) -> Vulnerabilities {
             ..Default::default()
         };
         let _: pb::AuthUserAddResponse =
-            root.request_ok("/etcdserverpb.Auth/UserAdd", &add_request).await;
+            root.call_and_decode("/etcdserverpb.Auth/UserAdd", &add_request).await;
 
         let change_request = pb::AuthUserChangePasswordRequest {
             name: "dave".into(),
@@ -301,7 +301,8 @@ pub(crate) fn search_outputs_for_secrets(kind: EtcdKind) -> Vulnerabilities {
             ..Default::default()
         };
         let path = "/etcdserverpb.Auth/UserChangePassword";
-        let _: pb::AuthUserChangePasswordResponse = root.request_ok(path, &change_request).await;
+        let _: pb::AuthUserChangePasswordResponse =
+            root.call_and_decode(path, &change_request).await;
 
         for name in ["dave", "root", "nobody"] {
             let request = pb::AuthenticateRequest { name: name.into(), password: PASSWORD.into() };

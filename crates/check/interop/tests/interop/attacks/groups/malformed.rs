@@ -148,7 +148,7 @@ fn fetch_cluster_id(target: &AttackTarget) -> String {
         let client = target.connect().await;
         let request = pb::MemberListRequest::default();
         let response: pb::MemberListResponse =
-            client.request_ok("/etcdserverpb.Cluster/MemberList", &request).await;
+            client.call_and_decode("/etcdserverpb.Cluster/MemberList", &request).await;
         format!("{:x}", response.header.expect("a header").cluster_id)
     })
 }

@@ -34,7 +34,7 @@ fn log_writer_skips_local_snapshot_older_than_received_snapshot() {
     writer.save(&mut batch).expect("the save succeeds");
 
     let local_snapshot =
-        SnapshotMark { index: Index(21), term, conf_state: Some(ConfState::default()) };
+        SnapshotRecord { index: Index(21), term, conf_state: Some(ConfState::default()) };
     writer
         .save(&mut PersistBatch { local_snapshot: Some(local_snapshot), ..PersistBatch::default() })
         .expect("the save succeeds");
