@@ -10,6 +10,12 @@ use crate::data_dir::{DataDir, to_failure};
 use crate::repair::DbState;
 use crate::{EtcdutlContext, EtcdutlFailure};
 
+/// The member IDs of a cluster, divided into voters and learners.
+pub(crate) struct MembersByRole {
+    pub(crate) voters: BTreeSet<MemberId>,
+    pub(crate) learners: BTreeSet<MemberId>,
+}
+
 /// The Raft configuration at a specific log index.
 pub(crate) struct RaftConfiguration {
     pub(crate) conf_state: ConfState,
@@ -18,8 +24,7 @@ pub(crate) struct RaftConfiguration {
 
 impl RaftConfiguration {
     /// Returns the configuration at `snapshot_record` or at the database's applied index, whichever
-    /// is newer.
-    /// `entries` are the log entries after `snapshot_record`.
+    /// is newer. `entries` are the log entries after `snapshot_record`.
     ///
     /// The `confState` row cannot be used, because after a restore it still describes the old
     /// cluster. The member rows are reliable only since etcd 3.6.
@@ -35,7 +40,8 @@ impl RaftConfiguration {
             (db.membership.voters(), db.membership.learners())
         } else {
             let snapshot_config = RaftConfiguration::at_snapshot(context, dir, snapshot_record)?;
-            let (voters, learners) = snapshot_config.members_after(entries, index)?;
+            let MembersByRole { voters, learners } =
+                snapshot_config.members_after(entries, index)?;
 
             // If a member has no row, the entry that added it was rejected.
             let ConfState { voters: old_voters, learners: old_learners, .. } =
@@ -76,7 +82,7 @@ impl RaftConfiguration {
         &self,
         entries: &[Entry],
         last_index: u64,
-    ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), EtcdutlFailure> {
+    ) -> Result<MembersByRole, EtcdutlFailure> {
         let state = &self.conf_state;
         let mut voters: BTreeSet<MemberId> =
             state.voters.iter().chain(&state.voters_outgoing).copied().collect();
@@ -106,6 +112,6 @@ impl RaftConfiguration {
                 }
             }
         }
-        Ok((voters, learners))
+        Ok(MembersByRole { voters, learners })
     }
 }

@@ -14,16 +14,16 @@ use mainstay_types::DataDir;
 use crate::data_dir::{lock_db, open_db, require_file_or, to_failure};
 use crate::{EtcdutlContext, EtcdutlFailure, protobuf_text};
 
-/// Returns `argument` itself if it ends in `db`. Otherwise treats it as a data directory and
+/// Returns `path_arg` itself if it ends in `db`. Otherwise treats it as a data directory and
 /// returns the path of the database in it.
 fn resolve_db_path(
     context: &EtcdutlContext<'_>,
-    argument: &OsStr,
+    path_arg: &OsStr,
 ) -> Result<PathBuf, EtcdutlFailure> {
-    let path = if argument.as_bytes().ends_with(b"db") {
-        PathBuf::from(argument)
+    let path = if path_arg.as_bytes().ends_with(b"db") {
+        PathBuf::from(path_arg)
     } else {
-        DataDir::new(Path::new(argument)).db
+        DataDir::new(Path::new(path_arg)).db
     };
     require_file_or(context, &path, || {
         let quoted_path = quote(path.to_string_lossy().as_bytes());
@@ -77,10 +77,10 @@ pub(crate) fn iterate_bucket(
     args: &IterateBucketArgs,
     context: &mut EtcdutlContext<'_>,
 ) -> Result<(), EtcdutlFailure> {
-    let [argument, bucket_name] = require_arguments(&args.args, 2)? else {
+    let [path_arg, bucket_name] = require_arguments(&args.args, 2)? else {
         return Err(EtcdutlFailure::error(""));
     };
-    let path = resolve_db_path(context, argument)?;
+    let path = resolve_db_path(context, path_arg)?;
     let _lock = lock_db(context, &path)?;
     let reader = open_db(context, &path)?;
 
@@ -170,10 +170,10 @@ fn format_decoded_row(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, 
 
 /// Formats a row of the `key` bucket. Returns `None` if it cannot be decoded.
 fn format_key_row(key: &[u8], value: &[u8]) -> Option<String> {
-    let (revision, tombstone) = decode_revision(key).ok()?;
+    let (revision, is_tombstone) = decode_revision(key).ok()?;
     let kv = mvccpb::KeyValue::decode(value).ok()?;
     Some(format!(
-        "rev={{Revision:{{Main:{} Sub:{}}} tombstone:{tombstone}}}, value=[key {} | val {} | created {} | mod {} | ver {}]",
+        "rev={{Revision:{{Main:{} Sub:{}}} tombstone:{is_tombstone}}}, value=[key {} | val {} | created {} | mod {} | ver {}]",
         revision.main,
         revision.sub,
         quote(&kv.key),
@@ -189,10 +189,10 @@ pub(crate) fn scan_keys(
     args: &ScanKeysArgs,
     context: &mut EtcdutlContext<'_>,
 ) -> Result<(), EtcdutlFailure> {
-    let [argument, start_revision] = require_arguments(&args.args, 2)? else {
+    let [path_arg, start_revision] = require_arguments(&args.args, 2)? else {
         return Err(EtcdutlFailure::error(""));
     };
-    let path = resolve_db_path(context, argument)?;
+    let path = resolve_db_path(context, path_arg)?;
     let start_revision = mainstay_cli::number::parse_int(&start_revision.to_string_lossy(), 10)
         .map_err(to_failure)?;
 

@@ -18,7 +18,7 @@ use mainstay_wal::{WalError, snap};
 use crate::data_dir::{DataDir, path_error, path_exists, to_failure};
 use crate::protobuf_text;
 use crate::{EtcdutlContext, EtcdutlFailure};
-use content::LogContent;
+use content::{LogContent, LogGap};
 use decoder::StreamDecoder;
 
 /// Maps values of `--entry-type` to field numbers of `InternalRaftRequest`.
@@ -82,11 +82,11 @@ pub(crate) fn run(
         context.print_line(&format!("lastIndex={}", last_entry.index.unwrap_or(0)));
     }
     print_entries(args, context, &entries)?;
-    check_complete(&content, preceding_index, has_start_index, end_index)
+    check_log_complete(&content, preceding_index, has_start_index, end_index)
 }
 
 /// Returns an error if the log was damaged or incomplete.
-fn check_complete(
+fn check_log_complete(
     content: &LogContent,
     preceding_index: u64,
     has_start_index: bool,
@@ -103,7 +103,7 @@ fn check_complete(
     }
 
     match content.gap {
-        Some((previous_index, next_index)) if end_index == u64::MAX => {
+        Some(LogGap { previous_index, next_index }) if end_index == u64::MAX => {
             Err(EtcdutlFailure::error(format!(
                 "Failed reading WAL: entries between index {previous_index} and {next_index} are missing"
             )))
@@ -216,23 +216,23 @@ fn print_entries(
     context: &mut EtcdutlContext<'_>,
     entries: &[&raftpb::Entry],
 ) -> Result<(), EtcdutlFailure> {
-    let types = args.entry_type.as_deref().unwrap_or("Normal,ConfigChange");
-    let filter = EntryFilter::parse(types, context);
-    let command =
+    let entry_types = args.entry_type.as_deref().unwrap_or("Normal,ConfigChange");
+    let filter = EntryFilter::parse(entry_types, context);
+    let decoder_command =
         args.stream_decoder.as_deref().map(Path::as_os_str).filter(|path| !path.is_empty());
-    let mut decoder = command.map(StreamDecoder::start).transpose()?;
+    let mut decoder = decoder_command.map(StreamDecoder::start).transpose()?;
 
     let decoder_columns = if decoder.is_some() { "\tdecoder_status\tdecoded_data" } else { "" };
     context.print_line(&format!("term\t     index\ttype\tdata{decoder_columns}"));
 
-    let mut count = 0;
+    let mut printed_count = 0;
     for entry in entries {
         let entry_type = EntryType::from_entry(entry);
         if !filter.matches(&entry_type) {
             continue;
         }
 
-        count += 1;
+        printed_count += 1;
         let term = entry.term.unwrap_or(0);
         let index = entry.index.unwrap_or(0);
         let mut row = format!("{term:4}\t{index:10}\t{}", format_entry(entry, &entry_type));
@@ -248,7 +248,7 @@ fn print_entries(
     if let Some(decoder) = decoder {
         decoder.finish(context)?;
     }
-    context.print_line(&format!("\nEntry types ({types}) count is : {count}"));
+    context.print_line(&format!("\nEntry types ({entry_types}) count is : {printed_count}"));
     Ok(())
 }
 

@@ -68,7 +68,7 @@ pub(crate) fn run(
 
     drop(reader);
     drop(lock);
-    write_version(context, &dir, target)?;
+    write_storage_version(context, &dir, target)?;
     for step in steps {
         let fields = JsonObjectBuilder::default().text("new-storage-version", &step.to_string());
         context.info("updated storage version", fields);
@@ -215,7 +215,7 @@ fn min_version_for_log(
     Ok(required_version)
 }
 
-fn write_version(
+fn write_storage_version(
     context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     target: Version,

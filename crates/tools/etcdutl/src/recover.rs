@@ -13,7 +13,6 @@
 mod build;
 mod report;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use mainstay_cli::etcdutl::RecoverArgs;
@@ -21,7 +20,7 @@ use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::SnapshotRecord;
 
-use crate::configuration::RaftConfiguration;
+use crate::configuration::{MembersByRole, RaftConfiguration};
 use crate::data_dir::{
     DataDir, is_db_older_than_log, lock_db, lock_wal, open_member_db, read_newest_snapshot_record,
     to_failure,
@@ -69,10 +68,7 @@ impl Survivor {
     }
 
     /// Returns the voters and the learners after applying the entries up to `last_index`.
-    fn members_at(
-        &self,
-        last_index: u64,
-    ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), EtcdutlFailure> {
+    fn members_at(&self, last_index: u64) -> Result<MembersByRole, EtcdutlFailure> {
         self.configuration.members_after(&self.entries, last_index)
     }
 }
@@ -108,7 +104,7 @@ pub(crate) fn run(
         .iter()
         .max_by_key(|survivor| (survivor.last_term(), survivor.last_index()))
         .ok_or_else(|| EtcdutlFailure::bad_args("no directory"))?;
-    let (voters, learners) = best_survivor.members_at(u64::MAX)?;
+    let MembersByRole { voters, learners } = best_survivor.members_at(u64::MAX)?;
     if !voters.contains(&best_survivor.member) {
         return Err(to_failure(format!(
             "{}: the longest log belongs to member {}, which is not a voting member; omit \
@@ -120,7 +116,7 @@ pub(crate) fn run(
 
     // The lost members may have overwritten an uncommitted membership change, so the report
     // considers the voters both with and without the uncommitted changes.
-    let (committed_voters, _) = best_survivor.members_at(best_survivor.commit_index())?;
+    let committed_voters = best_survivor.members_at(best_survivor.commit_index())?.voters;
     let mut findings =
         report::RecoveryReport::new(best_survivor, &survivors, [&voters, &committed_voters]);
     findings.print(context);

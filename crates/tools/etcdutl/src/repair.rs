@@ -349,7 +349,7 @@ fn check_log(
 }
 
 /// Returns whether a log without damaged records must still be restarted at the database's applied
-/// index, and adds the reason to the plan. `snapshot_records` are the log's snapshot records.
+/// index, and adds the reason to the plan.
 fn needs_log_restart(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,

@@ -29,7 +29,7 @@ pub(crate) struct OpenedLog {
 }
 
 impl OpenedLog {
-    /// Opens the member's log. See [`Wal::open_trimming`] for `trim`.
+    /// Opens the member's log. See [`Wal::open_and_trim_entries`] for `trim`.
     ///
     /// # Errors
     /// Fails if the log is damaged or does not continue from any known snapshot.

@@ -29,8 +29,8 @@ use crate::scratch::ScratchFile;
 
 /// Maximum number of keys fetched by one range request.
 const KEYS_PER_PAGE: i64 = 1000;
-/// How far a target time may be past the last confirmed time without a warning. The archiving
-/// member confirms once per second that it has all writes.
+/// The archiving member confirms once per second that the archive has all writes. A target time
+/// that is more than this long after the last confirmation causes a warning.
 const UNCONFIRMED_MS_MAX: u64 = 2000;
 /// How long to wait for a running cluster to archive a revision.
 const ARCHIVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -115,10 +115,10 @@ pub(super) struct ArchiveReader {
     pub(super) disk: Arc<dyn Disk>,
     /// The readable timelines, in ascending order.
     pub(super) timelines: Vec<Timeline>,
-    /// The numbers of the timelines that have a base but cannot be read.
-    unreadable_numbers: Vec<u32>,
+    /// The numbers of the timelines that have a base snapshot but cannot be read.
+    unreadable_timelines: Vec<u32>,
     /// The timeline selected with `--timeline`.
-    requested_number: Option<u32>,
+    requested_timeline: Option<u32>,
 }
 
 impl ArchiveReader {
@@ -149,11 +149,11 @@ impl ArchiveReader {
             warn(warning);
         }
 
-        // A timeline without a base has only stray objects, so it cannot hold a newer state.
+        // A timeline without a base snapshot cannot hold a newer state, so ignore its error.
         let is_stray = |(number, error): &(u32, ArchiveError)| {
             error.is_permanent() && archive.has_base(*number).is_ok_and(|has_base| !has_base)
         };
-        let unreadable_numbers = failures
+        let unreadable_timelines = failures
             .iter()
             .filter(|failure| !is_stray(failure))
             .map(|(number, _)| *number)
@@ -162,15 +162,15 @@ impl ArchiveReader {
             archive,
             disk: Arc::new(OsDisk),
             timelines,
-            unreadable_numbers,
-            requested_number: source.timeline,
+            unreadable_timelines,
+            requested_timeline: source.timeline,
         })
     }
 
     /// Returns the timeline selected with `--timeline`, or else the most recently written one.
     pub(super) fn selected_timeline(&self) -> anyhow::Result<&Timeline> {
         let candidates = self.timelines.iter().filter(|timeline| {
-            self.requested_number.is_none_or(|number| number == timeline.listing.number)
+            self.requested_timeline.is_none_or(|number| number == timeline.listing.number)
         });
         candidates
             .max_by_key(|timeline| timeline.last_object.bound.time)
@@ -179,14 +179,14 @@ impl ArchiveReader {
 
     /// Returns whether `timeline` is newer than every unreadable timeline.
     pub(super) fn is_newest(&self, timeline: &Timeline) -> bool {
-        self.unreadable_numbers.iter().all(|number| *number < timeline.listing.number)
+        self.unreadable_timelines.iter().all(|number| *number < timeline.listing.number)
     }
 
     /// Returns the timeline from which to restore `target`.
     pub(super) fn choose_timeline(&self, target: ReplayTarget) -> anyhow::Result<&Timeline> {
-        let timeline = choose_timeline(&self.timelines, target, self.requested_number)?;
+        let timeline = choose_timeline(&self.timelines, target, self.requested_timeline)?;
         ensure!(
-            self.requested_number.is_some() || self.is_newest(timeline),
+            self.requested_timeline.is_some() || self.is_newest(timeline),
             "a newer timeline that cannot be read may also contain {target}: pass --timeline \
              {} to use the readable one",
             timeline.listing.number
@@ -194,7 +194,7 @@ impl ArchiveReader {
         Ok(timeline)
     }
 
-    /// Loads the last base before `target` into the file `path`.
+    /// Loads the last base snapshot before `target` into the file `path`.
     pub(super) fn start_replay(
         &self,
         timeline: &Timeline,
@@ -228,7 +228,7 @@ impl ArchiveReader {
             other.last_object.bound.revision > timeline.last_object.bound.revision
         };
         if target == ReplayTarget::Latest
-            && self.requested_number.is_none()
+            && self.requested_timeline.is_none()
             && let Some(older_timeline) = self.timelines.iter().rfind(has_higher_revision)
         {
             warn(format_args!(
@@ -354,12 +354,12 @@ pub struct KeyChange<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// Reads the changes in an archive backward, one period between two bases at a time.
+/// Reads the changes in an archive backward, one interval between base snapshots at a time.
 pub struct ArchiveHistory {
     reader: ArchiveReader,
     scratch: ScratchFile,
     /// The log index from which all changes have been visited.
-    visited_from: Option<u64>,
+    oldest_visited_index: Option<u64>,
 }
 
 impl ArchiveHistory {
@@ -392,15 +392,15 @@ impl ArchiveHistory {
         Ok(Some(ArchiveHistory {
             reader,
             scratch: create_scratch_file(scratch)?,
-            visited_from: None,
+            oldest_visited_index: None,
         }))
     }
 
-    /// Visits the changes to the selected keys in the next older period. Returns the start of
-    /// that period in milliseconds since the Unix epoch, or `None` if no period remains.
+    /// Visits the changes to the selected keys in the newest unvisited interval between base
+    /// snapshots. Returns its start as Unix time in milliseconds, or `None` if none remains.
     ///
     /// # Errors
-    /// Fails if an archive object in the period is missing or damaged.
+    /// Fails if an archive object in the interval is missing or damaged.
     pub fn visit_older(
         &mut self,
         selector: &KeySelector,
@@ -409,24 +409,29 @@ impl ArchiveHistory {
         let timeline = self.reader.choose_timeline(ReplayTarget::Latest)?;
         let first_base =
             timeline.listing.oldest_replayable_base().with_context(|| timeline.describe())?;
-        let unvisited_indexes = first_base.index..self.visited_from.unwrap_or(u64::MAX);
+        let unvisited_indexes = first_base.index..self.oldest_visited_index.unwrap_or(u64::MAX);
         let mut bases = timeline.listing.bases.iter();
         let Some((base, _)) = bases.rfind(|(base, _)| unvisited_indexes.contains(&base.index))
         else {
             return Ok(None);
         };
 
-        let start = ReplayTarget::Index(base.index);
-        let mut replay =
-            self.reader.start_replay(timeline, start, &self.scratch.path, &replay_progress())?;
-        // If the base is damaged, the replay starts at an older one.
-        replay.run(start, &mut |_, _| {})?;
+        let start_target = ReplayTarget::Index(base.index);
+        let mut replay = self.reader.start_replay(
+            timeline,
+            start_target,
+            &self.scratch.path,
+            &replay_progress(),
+        )?;
+        // If the base snapshot is damaged, the replay starts at an older one and must catch up.
+        replay.run(start_target, &mut |_, _| {})?;
         let selected_kvs = read_selected_keys(&replay.state_machine().view(), 0, selector)?;
         let mut current_kvs: BTreeMap<_, _> =
             selected_kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
 
-        let end = self.visited_from.map_or(ReplayTarget::Latest, ReplayTarget::Index);
-        replay.run(end, &mut |time, event| {
+        let end_target =
+            self.oldest_visited_index.map_or(ReplayTarget::Latest, ReplayTarget::Index);
+        replay.run(end_target, &mut |time, event| {
             if !selector.matches(&event.key) {
                 return;
             }
@@ -442,7 +447,7 @@ impl ArchiveHistory {
             }
         })?;
 
-        self.visited_from = Some(base.index);
+        self.oldest_visited_index = Some(base.index);
         Ok(Some(base.time))
     }
 }

@@ -145,8 +145,9 @@ mod tests {
         selector
     }
 
+    /// Also checks that the ranges of overlapping patterns are merged.
     #[test]
-    fn selector_single_star_stops_at_slash_and_ranges_do_not_overlap() {
+    fn single_star_in_key_pattern_does_not_match_slash() {
         let patterns = ["/r/*/shop/*", "/r/deep/**", "aa*aa"].map(Into::into).to_vec();
         let selector = assert_selects(
             &KeySelectionArgs { prefix: vec!["z*".into()], patterns, namespace: None },

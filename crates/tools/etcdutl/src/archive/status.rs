@@ -140,7 +140,8 @@ fn print_table(
     }
 }
 
-/// For each period, its start time and the encryption keys of which a restore needs at least one.
+/// Pairs of a start time in milliseconds and names of encryption keys. Restoring a state
+/// between that time and the next start time requires one of the named keys.
 type KeyRequirements = Vec<(u64, Vec<String>)>;
 
 fn read_key_requirements(archive: &Archive, timeline: &Timeline) -> KeyRequirements {
@@ -158,7 +159,7 @@ fn read_key_requirements(archive: &Archive, timeline: &Timeline) -> KeyRequireme
     requirements
 }
 
-fn describe_cause(timeline: &Timeline) -> &'static str {
+fn describe_timeline_cause(timeline: &Timeline) -> &'static str {
     match timeline.last_object.cause() {
         TimelineCause::First => "first",
         TimelineCause::OtherHistory => "new history",
@@ -184,7 +185,7 @@ fn table_row(timeline: &Timeline) -> Vec<String> {
     vec![
         listing.number.to_string(),
         format!("{:x}", timeline.last_object.cluster),
-        describe_cause(timeline).to_owned(),
+        describe_timeline_cause(timeline).to_owned(),
         first_base.map_or_else(|| "no base yet".to_owned(), |base| format_time(base.time)),
         if restorable_until > 0 { format_time(restorable_until) } else { "unknown".to_owned() },
         first_base.map(|base| format!("{} to {}", base.revision, end.revision)).unwrap_or_default(),
@@ -209,7 +210,7 @@ fn timeline_to_json(timeline: &Timeline, keys: &KeyRequirements, restorable_unti
     JsonObjectBuilder::default()
         .number("timeline", listing.number)
         .text("cluster", &format!("{:x}", timeline.last_object.cluster))
-        .text("began", describe_cause(timeline))
+        .text("began", describe_timeline_cause(timeline))
         .opt_value("from", first_base.map(|base| time_to_json(base.time)))
         .with("to", time_to_json(end.time))
         .opt_value(

@@ -11,6 +11,12 @@ use mainstay_wal::{
 use crate::data_dir::{path_error, to_failure};
 use crate::{EtcdutlContext, EtcdutlFailure};
 
+/// The indexes of the entries on either side of a gap in the log.
+pub(super) struct LogGap {
+    pub(super) previous_index: u64,
+    pub(super) next_index: u64,
+}
+
 /// The readable part of a log.
 #[derive(Default)]
 pub(super) struct LogContent {
@@ -22,8 +28,8 @@ pub(super) struct LogContent {
     pub(super) snapshots: Vec<u64>,
     /// Where and why reading stopped, if it did not reach the end of the log.
     pub(super) damage: Option<String>,
-    /// The indexes on either side of the first gap. A leader's snapshot can cause such a gap.
-    pub(super) gap: Option<(u64, u64)>,
+    /// The first gap between entries. A leader's snapshot can cause such a gap.
+    pub(super) gap: Option<LogGap>,
     start_index: u64,
     /// The checksum of the previous record.
     crc: Option<u32>,
@@ -95,7 +101,7 @@ impl LogContent {
         self.entries.truncate(retained_count);
         let previous_index = self.entries.last().map_or(self.start_index, raftpb::Entry::index);
         if previous_index + 1 < index {
-            self.gap.get_or_insert((previous_index, index));
+            self.gap.get_or_insert(LogGap { previous_index, next_index: index });
         }
         self.entries.push(convert::entry_to_pb(entry));
     }
