@@ -39,7 +39,7 @@ pub enum DiskStepKind {
 /// A call that is about to modify a [`SimDisk`]. The power can be cut at any such step.
 #[derive(Clone, Debug)]
 pub struct DiskStep {
-    /// Sequence number of the step, starting at 1, as accepted by [`SimDisk::cut_at`].
+    /// Sequence number of the step, starting at 1, as accepted by [`SimDisk::cut_power_at`].
     pub number: u64,
     /// The operation being performed.
     pub kind: DiskStepKind,

@@ -10,17 +10,17 @@
 //!
 //! ```
 //! use mainstay_env::{Disk, OpenMode};
-//! use mainstay_env_sim::{SimDisk, Unsynced};
+//! use mainstay_env_sim::{CrashEffect, SimDisk};
 //! let disk = SimDisk::new(7);
 //! disk.create_dir_all("/d".as_ref()).unwrap();
 //! let file = disk.open("/d/a".as_ref(), OpenMode::CreateNew).unwrap();
 //! file.write_at(0, b"hello").unwrap();
 //! file.sync().unwrap();
 //! // The contents are durable, but the directory entries for `/d` and `/d/a` are not.
-//! assert_eq!(disk.crash_with(Unsynced::Lost, 1).paths(), Vec::<String>::new());
+//! assert_eq!(disk.crash_with(CrashEffect::Lost, 1).paths(), Vec::<String>::new());
 //! disk.sync_dir("/d".as_ref()).unwrap();
 //! disk.sync_dir("/".as_ref()).unwrap();
-//! assert_eq!(disk.crash_with(Unsynced::Lost, 1).contents("/d/a"), Some(b"hello".to_vec()));
+//! assert_eq!(disk.crash_with(CrashEffect::Lost, 1).contents("/d/a"), Some(b"hello".to_vec()));
 //! ```
 
 mod clock;

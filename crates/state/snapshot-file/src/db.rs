@@ -113,7 +113,8 @@ fn open_verified_db(
     disk: &dyn Disk,
     path: &Path,
 ) -> Result<(Bolt, VerifiedDatabase), SnapshotFileError> {
-    // `Bolt::open_and_scan_bucket` ignores a stored free list, so run the full page check if there is one.
+    // `Bolt::open_and_scan_bucket` ignores a stored free list, so run the full page check if there
+    // is one.
     if BoltReader::open(disk, path)?.has_stored_freelist() {
         check_pages(disk, path)?;
     }
