@@ -145,8 +145,8 @@ impl FileContent {
         let mut contents = self.durable.clone();
         let change_count = self.pending.len();
 
-        // Only changes before this position update the file's length. Data can reach the disk
-        // without the length that makes it visible, and vice versa.
+        // Only the first `length_cutoff` changes update the file's length. Data can reach the
+        // disk without the length that makes it visible, and vice versa.
         let length_cutoff = match effect {
             CrashEffect::Kept => change_count,
             CrashEffect::Lost => return contents,
@@ -192,7 +192,7 @@ impl FileContent {
     }
 }
 
-/// How much of a block's history reached the disk.
+/// Describes which of the unsynced writes to one block reached the disk before a crash.
 #[derive(Clone, Copy)]
 struct BlockVersion {
     /// Number of pending changes that the block contains in full.

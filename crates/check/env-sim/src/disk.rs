@@ -9,9 +9,9 @@ use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode, Rng};
 
 use crate::clock::SimClock;
 use crate::content::CrashEffect;
-use crate::namespace::{Inode, NameChange};
+use crate::namespace::{DirEntryChange, Inode};
 use crate::rng::SimRng;
-use crate::state::{DiskLatency, DiskState, io_error, path_message, power_cut_error};
+use crate::state::{DiskLatency, DiskState, io_error, path_error_message, power_cut_error};
 
 /// The kind of call that modifies a [`SimDisk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,13 +61,13 @@ pub enum FailingCall {
     SyncDir,
 }
 
-type Observer = Arc<Mutex<dyn FnMut(&SimDisk, &DiskStep) + Send>>;
+type DiskStepObserver = Arc<Mutex<dyn FnMut(&SimDisk, &DiskStep) + Send>>;
 
 /// An in-memory disk whose random decisions derive from a seed. Clones share the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<DiskState>>,
-    observer: Arc<Mutex<Option<Observer>>>,
+    observer: Arc<Mutex<Option<DiskStepObserver>>>,
 }
 
 /// An open file of a [`SimDisk`].
@@ -98,10 +98,10 @@ impl SimDisk {
         self.lock().steps
     }
 
-    /// Schedules a power failure during the given step, counting from 1. That step and all later
-    /// calls fail, but the step may still leave an unsynced change.
+    /// Schedules a power failure during the given [`DiskStep`], counting from 1. That call and all
+    /// later ones fail, but the interrupted call may still leave an unsynced change.
     pub fn cut_power_at(&self, step: u64) {
-        self.lock().cut_at = Some(step);
+        self.lock().power_cut_step = Some(step);
     }
 
     /// Cuts the power immediately, so that all later calls fail.
@@ -114,7 +114,7 @@ impl SimDisk {
     pub fn restore_power(&self) {
         let mut state = self.lock();
         state.has_power = true;
-        state.cut_at = None;
+        state.power_cut_step = None;
     }
 
     /// Returns whether the power is off.
@@ -150,7 +150,7 @@ impl SimDisk {
     /// Calls `observer` before every step. The observer may read the disk and crash copies of it,
     /// so that a single run tests a power failure at every step.
     pub fn observe(&self, observer: impl FnMut(&SimDisk, &DiskStep) + Send + 'static) {
-        let observer: Observer = Arc::new(Mutex::new(observer));
+        let observer: DiskStepObserver = Arc::new(Mutex::new(observer));
         *self.observer.lock().unwrap_or_else(PoisonError::into_inner) = Some(observer);
     }
 
@@ -171,7 +171,7 @@ impl SimDisk {
     /// Flips a bit on the disk but not in the page cache, so that only uncached reads see it. The
     /// flip lasts until the next crash.
     pub fn flip_bit_uncached(&self, path: impl Into<PathBuf>, offset: u64) {
-        self.lock().hidden_flips.push((path.into(), offset));
+        self.lock().uncached_bit_flips.push((path.into(), offset));
     }
 
     /// Limits the total length of all files. Growth beyond the limit fails with `StorageFull`.
@@ -185,12 +185,12 @@ impl SimDisk {
         self.lock().hides_free_space = true;
     }
 
-    /// Returns the total length of all files. Not counted as a step, and works without power.
+    /// Returns the total length of all files. Works even while the power is cut.
     pub fn used_bytes(&self) -> u64 {
         self.lock().used_bytes()
     }
 
-    /// Simulates latency by advancing `clock` on every step.
+    /// Simulates latency by advancing `clock` on every call that modifies the disk.
     pub fn set_slow(&self, clock: SimClock, write_latency: Duration, sync_latency: Duration) {
         self.lock().latency = Some(DiskLatency { clock, write_latency, sync_latency });
     }
@@ -208,14 +208,15 @@ impl SimDisk {
         content.flip_bit(offset, bit);
     }
 
-    /// Returns a file's bytes, or `None`. Not counted as a step, and works without power.
+    /// Returns a file's bytes, or `None` if it does not exist. Works even while the power is cut.
     pub fn contents(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         let state = self.lock();
         let inode = state.find(path.as_ref()).ok()?.inode?;
         Some(state.nodes.get(&inode)?.content.live.to_bytes())
     }
 
-    /// Creates or replaces a synced file, and syncs every directory. Not counted as a step.
+    /// Creates or replaces a synced file, and syncs every directory. This is test setup, so it does
+    /// not count as a [`DiskStep`].
     ///
     /// # Panics
     /// Panics if `path` is a directory or one of its ancestors is a file.
@@ -223,7 +224,7 @@ impl SimDisk {
         self.lock().install(path.as_ref(), bytes).expect("the path is valid for a file");
     }
 
-    /// Returns the paths of all files, sorted. Not counted as a step.
+    /// Returns the paths of all files, sorted. Works even while the power is cut.
     pub fn paths(&self) -> Vec<String> {
         self.lock().files().into_iter().map(|(path, _)| path).collect()
     }
@@ -259,10 +260,10 @@ impl SimDisk {
         let find_file = |state: &DiskState| -> io::Result<Inode> {
             match state.find(path)?.inode {
                 Some(inode) if state.is_dir(inode) => {
-                    Err(io_error(ErrorKind::IsADirectory, path_message(path)))
+                    Err(io_error(ErrorKind::IsADirectory, path_error_message(path)))
                 }
                 Some(inode) => Ok(inode),
-                None => Err(io_error(ErrorKind::NotFound, path_message(path))),
+                None => Err(io_error(ErrorKind::NotFound, path_error_message(path))),
             }
         };
 
@@ -270,10 +271,11 @@ impl SimDisk {
             self.run_step(DiskStepKind::Create, path, |state| {
                 let entry = state.find(path)?;
                 if entry.inode.is_some() {
-                    return Err(io_error(ErrorKind::AlreadyExists, path_message(path)));
+                    return Err(io_error(ErrorKind::AlreadyExists, path_error_message(path)));
                 }
                 let inode = state.create(&entry, false);
-                // After a power cut the caller gets an error, so nobody would close a handle.
+                // After a power cut the caller gets an error and could never close a handle, so
+                // do not open one.
                 let handle = if state.has_power { state.open_handle(inode) } else { 0 };
                 Ok((inode, handle))
             })?
@@ -311,7 +313,7 @@ impl Disk for SimDisk {
             let source = state.find(from)?;
             let target = state.find(to)?;
             let Some(source_inode) = source.inode else {
-                return Err(io_error(ErrorKind::NotFound, path_message(from)));
+                return Err(io_error(ErrorKind::NotFound, path_error_message(from)));
             };
 
             if let Some(target_inode) = target.inode {
@@ -320,13 +322,13 @@ impl Disk for SimDisk {
                 }
                 match (state.is_dir(source_inode), state.namespace.live.get(&target_inode)) {
                     (_, Some(names)) if !names.is_empty() => {
-                        return Err(io_error(ErrorKind::DirectoryNotEmpty, path_message(to)));
+                        return Err(io_error(ErrorKind::DirectoryNotEmpty, path_error_message(to)));
                     }
                     (true, None) => {
-                        return Err(io_error(ErrorKind::NotADirectory, path_message(to)));
+                        return Err(io_error(ErrorKind::NotADirectory, path_error_message(to)));
                     }
                     (false, Some(_)) => {
-                        return Err(io_error(ErrorKind::IsADirectory, path_message(to)));
+                        return Err(io_error(ErrorKind::IsADirectory, path_error_message(to)));
                     }
                     (true, Some(_)) => {
                         state.namespace.live.remove(&target_inode);
@@ -335,7 +337,7 @@ impl Disk for SimDisk {
                 }
             }
 
-            state.namespace.record_change(NameChange::Rename {
+            state.namespace.record_change(DirEntryChange::Rename {
                 from_dir: source.dir,
                 from: source.name,
                 to_dir: target.dir,
@@ -350,13 +352,13 @@ impl Disk for SimDisk {
             let entry = state.find(path)?;
             match entry.inode {
                 Some(inode) if state.is_dir(inode) => {
-                    Err(io_error(ErrorKind::IsADirectory, path_message(path)))
+                    Err(io_error(ErrorKind::IsADirectory, path_error_message(path)))
                 }
                 Some(inode) => {
                     state.unlink(entry.dir, &entry.name, inode);
                     Ok(())
                 }
-                None => Err(io_error(ErrorKind::NotFound, path_message(path))),
+                None => Err(io_error(ErrorKind::NotFound, path_error_message(path))),
             }
         })
     }
@@ -418,13 +420,13 @@ fn injected_io_error(operation: &str) -> io::Error {
 }
 
 impl SimFile {
-    fn mutate<T>(
+    fn run_write_step<T>(
         &self,
         kind: DiskStepKind,
         action: impl FnOnce(&mut DiskState) -> io::Result<T>,
     ) -> io::Result<T> {
         if !self.is_writable {
-            let message = format!("{} is open for reading only", path_message(&self.path));
+            let message = format!("{} is open for reading only", path_error_message(&self.path));
             return Err(io_error(ErrorKind::PermissionDenied, message));
         }
         self.disk.run_step(kind, &self.path, action)
@@ -459,7 +461,7 @@ impl File for SimFile {
 
     fn read_uncached_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         self.read_exact_at(offset, buf)?;
-        for (path, flip_offset) in &self.disk.lock().hidden_flips {
+        for (path, flip_offset) in &self.disk.lock().uncached_bit_flips {
             if *path == self.path && (offset..offset + buf.len() as u64).contains(flip_offset) {
                 buf[(flip_offset - offset) as usize] ^= 1;
             }
@@ -468,7 +470,7 @@ impl File for SimFile {
     }
 
     fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
-        self.mutate(DiskStepKind::Write, |state| {
+        self.run_write_step(DiskStepKind::Write, |state| {
             state.check_capacity(self.inode, offset + buf.len() as u64)?;
             if state.should_fail(FailingCall::Write) {
                 let written_len = state.rng.below(buf.len() as u64 + 1) as usize;
@@ -482,7 +484,7 @@ impl File for SimFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.mutate(DiskStepKind::SetLen, |state| {
+        self.run_write_step(DiskStepKind::SetLen, |state| {
             state.check_capacity(self.inode, len)?;
             state.node_mut(self.inode).content.set_len(len);
             Ok(())
@@ -490,7 +492,7 @@ impl File for SimFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.mutate(DiskStepKind::Allocate, |state| {
+        self.run_write_step(DiskStepKind::Allocate, |state| {
             state.check_capacity(self.inode, len)?;
             let content = &mut state.node_mut(self.inode).content;
             content.set_len(len.max(content.live.len()));
@@ -499,7 +501,7 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // Bypass `mutate`, because a read-only file can be synced too.
+        // Bypass `run_write_step`, because a read-only file can be synced too.
         self.disk.run_step(DiskStepKind::Sync, &self.path, |state| {
             let should_fail = state.should_fail(FailingCall::Sync);
             let mut rng = state.rng.fork();

@@ -3,7 +3,8 @@
 //! Start at [`SimDisk`], which tracks which writes and directory entries have been synced.
 //! [`SimDisk::crash`] returns the disk as it would be after a power failure: unsynced writes are
 //! kept, lost or torn, and unsynced directory entries are kept or lost. Tests can also cut the
-//! power at any step, inject I/O errors, make the disk full or slow, and flip bits.
+//! power at any *step* (a call that modifies the disk), inject I/O errors, make the disk full or
+//! slow, and flip bits.
 //!
 //! Every random decision derives from a seed, so this crate must never use the operating system's
 //! clock, files or entropy. It knows nothing about the formats of the files it stores.

@@ -22,28 +22,28 @@ pub(crate) type DirTree = BTreeMap<Inode, BTreeMap<String, Inode>>;
 
 /// A change to a directory entry.
 #[derive(Clone, Debug)]
-pub(crate) enum NameChange {
+pub(crate) enum DirEntryChange {
     Link { dir: Inode, name: String, inode: Inode },
     Unlink { dir: Inode, name: String },
     Rename { from_dir: Inode, from: String, to_dir: Inode, to: String },
 }
 
-impl NameChange {
+impl DirEntryChange {
     fn affected_dirs(&self) -> [Inode; 2] {
         match self {
-            NameChange::Link { dir, .. } | NameChange::Unlink { dir, .. } => [*dir, *dir],
-            NameChange::Rename { from_dir, to_dir, .. } => [*from_dir, *to_dir],
+            DirEntryChange::Link { dir, .. } | DirEntryChange::Unlink { dir, .. } => [*dir, *dir],
+            DirEntryChange::Rename { from_dir, to_dir, .. } => [*from_dir, *to_dir],
         }
     }
 
     /// Applies the change, and returns the inode that it unlinked or replaced, if any.
     fn apply(&self, tree: &mut DirTree) -> Option<Inode> {
         match self {
-            NameChange::Link { dir, name, inode } => {
+            DirEntryChange::Link { dir, name, inode } => {
                 tree.entry(*dir).or_default().insert(name.clone(), *inode)
             }
-            NameChange::Unlink { dir, name } => tree.entry(*dir).or_default().remove(name),
-            NameChange::Rename { from_dir, from, to_dir, to } => {
+            DirEntryChange::Unlink { dir, name } => tree.entry(*dir).or_default().remove(name),
+            DirEntryChange::Rename { from_dir, from, to_dir, to } => {
                 let inode = tree.entry(*from_dir).or_default().remove(from)?;
                 tree.entry(*to_dir).or_default().insert(to.clone(), inode)
             }
@@ -59,7 +59,7 @@ pub(crate) struct Namespace {
     /// The entries that survive any crash.
     durable: DirTree,
     /// Changes that lead from `durable` to `live`, in order.
-    pending: Vec<NameChange>,
+    pending: Vec<DirEntryChange>,
 }
 
 impl Namespace {
@@ -69,7 +69,7 @@ impl Namespace {
         Namespace { live: tree.clone(), durable: tree, pending: Vec::new() }
     }
 
-    pub(crate) fn record_change(&mut self, change: NameChange) {
+    pub(crate) fn record_change(&mut self, change: DirEntryChange) {
         change.apply(&mut self.live);
         self.pending.push(change);
     }
@@ -77,7 +77,8 @@ impl Namespace {
     /// Makes a directory's changes durable. A rename across directories also makes the other
     /// directory's earlier changes durable. Returns the inodes that are now unlinked on disk.
     pub(crate) fn sync(&mut self, dir: Inode) -> Vec<Inode> {
-        // Walk backward, so that a rename pulls in only the changes that precede it.
+        // Walk backward, so that a rename across directories syncs only those changes of the other
+        // directory that precede the rename.
         let mut dirs = BTreeSet::from([dir]);
         let mut sync_flags = vec![false; self.pending.len()];
         for (position, change) in self.pending.iter().enumerate().rev() {

@@ -15,8 +15,8 @@ impl SimRng {
         SimRng { state: SplitMix64::new(seed) }
     }
 
-    /// Derives an independent generator, so that the number of draws in one component of a
-    /// simulation does not affect the others.
+    /// Derives an independent generator, so that one component of a simulation can consume more or
+    /// fewer random numbers without affecting the others.
     pub fn fork(&mut self) -> SimRng {
         SimRng::new(self.next_u64())
     }

@@ -10,7 +10,7 @@ use mainstay_env::{FsStats, LockKind};
 use crate::clock::SimClock;
 use crate::content::{CrashEffect, FileContent};
 use crate::disk::{DiskStepKind, FailingCall};
-use crate::namespace::{DirTree, Inode, NameChange, Namespace, ROOT_INODE};
+use crate::namespace::{DirEntryChange, DirTree, Inode, Namespace, ROOT_INODE};
 use crate::pages::Pages;
 use crate::rng::SimRng;
 
@@ -27,7 +27,7 @@ pub(crate) struct FileNode {
     locks: [Option<u64>; 2],
 }
 
-/// How far each step advances the simulated clock.
+/// How far each write and each sync advances the simulated clock.
 #[derive(Debug)]
 pub(crate) struct DiskLatency {
     pub(crate) clock: SimClock,
@@ -42,10 +42,10 @@ pub(crate) struct DiskState {
     pub(crate) namespace: Namespace,
     next_inode: Inode,
     next_handle: u64,
-    /// Number of mutating steps so far.
+    /// Number of calls so far that modify the disk.
     pub(crate) steps: u64,
-    /// Step during which the power fails.
-    pub(crate) cut_at: Option<u64>,
+    /// The value of `steps` at which the power fails.
+    pub(crate) power_cut_step: Option<u64>,
     pub(crate) has_power: bool,
     /// Maximum total length of all files.
     pub(crate) capacity: Option<u64>,
@@ -55,7 +55,7 @@ pub(crate) struct DiskState {
     /// Files and offsets that cannot be read.
     pub(crate) bad_sectors: Vec<(std::path::PathBuf, u64)>,
     /// Files and offsets at which the disk differs from the page cache.
-    pub(crate) hidden_flips: Vec<(std::path::PathBuf, u64)>,
+    pub(crate) uncached_bit_flips: Vec<(std::path::PathBuf, u64)>,
     pub(crate) latency: Option<DiskLatency>,
 }
 
@@ -89,13 +89,13 @@ impl DiskState {
             next_inode: max_inode + 1,
             next_handle: 1,
             steps: 0,
-            cut_at: None,
+            power_cut_step: None,
             has_power: true,
             capacity: None,
             hides_free_space: false,
             injected_failures: Vec::new(),
             bad_sectors: Vec::new(),
-            hidden_flips: Vec::new(),
+            uncached_bit_flips: Vec::new(),
             latency: None,
         }
     }
@@ -134,7 +134,7 @@ impl DiskState {
     pub(crate) fn begin_step(&mut self) -> io::Result<bool> {
         self.check_power()?;
         self.steps += 1;
-        let loses_power = self.cut_at == Some(self.steps);
+        let loses_power = self.power_cut_step == Some(self.steps);
         if loses_power {
             self.has_power = false;
         }
@@ -208,8 +208,8 @@ impl DiskState {
 
     /// Looks up a path. The parent directory must exist, but the last component need not.
     pub(crate) fn find(&self, path: &Path) -> io::Result<PathEntry> {
-        let parts = split_path(path)?;
-        let Some((file_name, ancestors)) = parts.split_last() else {
+        let components = split_path(path)?;
+        let Some((file_name, ancestors)) = components.split_last() else {
             return Ok(PathEntry { dir: ROOT_INODE, name: String::new(), inode: Some(ROOT_INODE) });
         };
 
@@ -217,8 +217,10 @@ impl DiskState {
         for ancestor in ancestors {
             dir = match self.namespace.live.get(&dir).and_then(|names| names.get(ancestor)) {
                 Some(inode) if self.namespace.live.contains_key(inode) => *inode,
-                Some(_) => return Err(io_error(ErrorKind::NotADirectory, path_message(path))),
-                None => return Err(io_error(ErrorKind::NotFound, path_message(path))),
+                Some(_) => {
+                    return Err(io_error(ErrorKind::NotADirectory, path_error_message(path)));
+                }
+                None => return Err(io_error(ErrorKind::NotFound, path_error_message(path))),
             };
         }
 
@@ -229,8 +231,8 @@ impl DiskState {
     pub(crate) fn find_dir(&self, path: &Path) -> io::Result<Inode> {
         match self.find(path)?.inode {
             Some(inode) if self.is_dir(inode) => Ok(inode),
-            Some(_) => Err(io_error(ErrorKind::NotADirectory, path_message(path))),
-            None => Err(io_error(ErrorKind::NotFound, path_message(path))),
+            Some(_) => Err(io_error(ErrorKind::NotADirectory, path_error_message(path))),
+            None => Err(io_error(ErrorKind::NotFound, path_error_message(path))),
         }
     }
 
@@ -249,7 +251,7 @@ impl DiskState {
         }
 
         let name = entry.name.clone();
-        self.namespace.record_change(NameChange::Link { dir: entry.dir, name, inode });
+        self.namespace.record_change(DirEntryChange::Link { dir: entry.dir, name, inode });
         inode
     }
 
@@ -260,7 +262,7 @@ impl DiskState {
             self.unlink(inode, &name, child);
         }
 
-        self.namespace.record_change(NameChange::Unlink { dir, name: name.to_owned() });
+        self.namespace.record_change(DirEntryChange::Unlink { dir, name: name.to_owned() });
         self.namespace.live.remove(&inode);
         self.mark_unlinked(inode);
     }
@@ -342,7 +344,7 @@ impl DiskState {
         let entry = self.find(path)?;
         let inode = match entry.inode {
             Some(inode) if self.is_dir(inode) => {
-                return Err(io_error(ErrorKind::IsADirectory, path_message(path)));
+                return Err(io_error(ErrorKind::IsADirectory, path_error_message(path)));
             }
             Some(inode) => inode,
             None => self.create(&entry, false),
@@ -364,7 +366,9 @@ impl DiskState {
             let inode = self.namespace.live.get(&dir).and_then(|names| names.get(&name)).copied();
             dir = match inode {
                 Some(inode) if self.is_dir(inode) => inode,
-                Some(_) => return Err(io_error(ErrorKind::NotADirectory, path_message(path))),
+                Some(_) => {
+                    return Err(io_error(ErrorKind::NotADirectory, path_error_message(path)));
+                }
                 None => {
                     has_created_dir = true;
                     self.create(&PathEntry { dir, name, inode }, true)
@@ -375,7 +379,7 @@ impl DiskState {
     }
 }
 
-pub(crate) fn path_message(path: &Path) -> String {
+pub(crate) fn path_error_message(path: &Path) -> String {
     format!("simulated: {}", path.display())
 }
 
@@ -387,10 +391,10 @@ fn split_path(path: &Path) -> io::Result<Vec<String>> {
             Component::RootDir | Component::CurDir => {}
             Component::Normal(name) => match name.to_str() {
                 Some(name) => names.push(name.to_owned()),
-                None => return Err(io_error(ErrorKind::InvalidInput, path_message(path))),
+                None => return Err(io_error(ErrorKind::InvalidInput, path_error_message(path))),
             },
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(io_error(ErrorKind::InvalidInput, path_message(path)));
+                return Err(io_error(ErrorKind::InvalidInput, path_error_message(path)));
             }
         }
     }

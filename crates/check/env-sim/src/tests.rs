@@ -70,7 +70,7 @@ fn file_and_directory_operations_follow_posix_semantics() {
 }
 
 #[test]
-fn try_lock_conflicts_only_with_same_lock_kind() {
+fn file_locks_conflict_only_with_locks_of_same_kind() {
     let (disk, first_handle) = disk_with_file();
     let second_handle = open(&disk, "/a", OpenMode::ReadWrite);
     assert!(first_handle.try_lock(LockKind::OpenFileDescription).unwrap());
@@ -134,7 +134,7 @@ fn crash_persists_file_length_and_data_independently() {
 }
 
 #[test]
-fn truncate_then_extend_persists_zeros() {
+fn file_extended_after_truncation_has_zeros_after_crash() {
     let (disk, file) = disk_with_file();
     file.set_len(10).unwrap();
     file.set_len(20).unwrap();
@@ -179,8 +179,8 @@ fn rename_across_directories_is_atomic_on_crash() {
 
     for seed in 0..100 {
         let paths = disk.crash_with(CrashEffect::Scattered, seed).paths();
-        let count = paths.iter().filter(|path| path.ends_with("/a")).count();
-        assert_eq!(count, 1, "{paths:?}");
+        let renamed_file_count = paths.iter().filter(|path| path.ends_with("/a")).count();
+        assert_eq!(renamed_file_count, 1, "{paths:?}");
     }
 
     sync_dir(&disk, "/y");
@@ -189,7 +189,7 @@ fn rename_across_directories_is_atomic_on_crash() {
 }
 
 #[test]
-fn power_cut_fails_scheduled_step_and_later_calls() {
+fn scheduled_power_cut_fails_interrupted_and_later_disk_calls() {
     let write_synced_file = |disk: &SimDisk| -> std::io::Result<()> {
         let file = disk.open("/a".as_ref(), OpenMode::CreateNew)?;
         file.write_at(0, b"1")?;
@@ -234,7 +234,7 @@ fn restoring_power_keeps_unsynced_writes_in_cache() {
 }
 
 #[test]
-fn observer_is_called_before_every_disk_step() {
+fn disk_observer_is_called_before_every_modification() {
     let disk = SimDisk::new(1);
     let observed_steps = Arc::new(Mutex::new(Vec::new()));
     let step_log = Arc::clone(&observed_steps);
@@ -285,7 +285,7 @@ fn injected_io_error_fails_only_nth_call() {
 }
 
 #[test]
-fn growth_beyond_capacity_returns_storage_full() {
+fn file_growth_beyond_disk_capacity_returns_storage_full() {
     let (disk, file) = disk_with_file();
     disk.set_capacity(Some(4000));
 
@@ -312,7 +312,7 @@ fn growth_beyond_capacity_returns_storage_full() {
 }
 
 #[test]
-fn flip_bit_changes_file_contents() {
+fn injected_bit_flip_changes_file_contents() {
     let (disk, _file) = disk_with_file();
     disk.flip_bit("/a", 2999, 7);
     assert_eq!(disk.contents("/a").unwrap()[2999], 129);
