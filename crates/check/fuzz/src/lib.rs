@@ -12,7 +12,7 @@ pub mod mutate;
 pub mod outcome;
 pub mod runner;
 pub mod targets;
-pub mod test_machine;
+pub mod test_member;
 
 /// A function to fuzz, together with its seed inputs.
 pub struct FuzzTarget {

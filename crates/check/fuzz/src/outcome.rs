@@ -37,7 +37,7 @@ impl OutcomeHasher {
     }
 
     /// Adds the order of magnitude of a count.
-    pub fn add_size(&mut self, count: usize) {
+    pub fn add_magnitude(&mut self, count: usize) {
         self.add(u64::from((count as u64 + 1).ilog2()));
     }
 

@@ -51,9 +51,9 @@ fn seed_inputs() -> Vec<Vec<u8>> {
         }
         drop(bolt);
 
-        let file = disk.contents(DB_PATH).expect("the file exists");
-        let seed_len = file.len().min(40 << 10);
-        seeds.push([&[1, 3], &file[..seed_len]].concat());
+        let db_bytes = disk.contents(DB_PATH).expect("the file exists");
+        let seed_len = db_bytes.len().min(40 << 10);
+        seeds.push([&[1, 3], &db_bytes[..seed_len]].concat());
     }
     seeds
 }
@@ -66,25 +66,25 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 
 fn run_input(input: &[u8]) -> u64 {
     let [mode, commit_selector, rest @ ..] = input else { return 0 };
-    let mut file = rest.to_vec();
+    let mut db_bytes = rest.to_vec();
     for meta_offset in [0, PAGE_BYTES] {
         let start = meta_offset + META_CHECKSUM_RANGE.start;
         let end = meta_offset + META_CHECKSUM_RANGE.end;
-        if *mode != 0 && file.len() >= end + 8 {
-            let checksum = fnv1a(&file[start..end]);
-            file[end..end + 8].copy_from_slice(&checksum.to_le_bytes());
+        if *mode != 0 && db_bytes.len() >= end + 8 {
+            let checksum = fnv1a(&db_bytes[start..end]);
+            db_bytes[end..end + 8].copy_from_slice(&checksum.to_le_bytes());
         }
     }
-    if file.is_empty() {
+    if db_bytes.is_empty() {
         return 0;
     }
 
-    let disk = disk_with_db(&file);
+    let disk = disk_with_db(&db_bytes);
     let mut outcome = OutcomeHasher::default();
     match BoltReader::open(&disk, db_path()) {
         Ok(reader) => {
             match reader.check() {
-                Ok(problems) => outcome.add_size(problems.len()),
+                Ok(problems) => outcome.add_magnitude(problems.len()),
                 Err(error) => outcome.add_text(&error.to_string()),
             }
             scan_buckets(&reader, &mut outcome);
@@ -93,10 +93,10 @@ fn run_input(input: &[u8]) -> u64 {
     }
 
     match Bolt::open(&disk, db_path(), OPTIONS) {
-        Ok(bolt) => write_and_recheck(bolt, *commit_selector, &disk, &mut outcome),
+        Ok(bolt) => check_db_stays_valid_after_commits(bolt, *commit_selector, &disk, &mut outcome),
         Err(error) => {
             let current_contents = disk.contents(DB_PATH).expect("the file exists");
-            assert!(current_contents == file, "a rejected file was modified: {error}");
+            assert!(current_contents == db_bytes, "a rejected file was modified: {error}");
             outcome.add_text(&error.to_string());
         }
     }
@@ -109,19 +109,19 @@ const ROWS_MAX: usize = 2_000;
 
 /// Scans each bucket forward and backward, and asserts that the row counts match.
 fn scan_buckets(reader: &BoltReader, outcome: &mut OutcomeHasher) {
-    let names = match reader.buckets() {
-        Ok(names) => names,
+    let bucket_names = match reader.buckets() {
+        Ok(bucket_names) => bucket_names,
         Err(error) => return outcome.add_text(&error.to_string()),
     };
 
-    for name in names.into_iter().take(20) {
+    for name in bucket_names.into_iter().take(20) {
         match reader.bucket(&name) {
             Ok(Some(bucket)) => match (count_rows(&bucket, true), count_rows(&bucket, false)) {
                 (Ok(forward_count), Ok(backward_count))
                     if forward_count < ROWS_MAX && backward_count < ROWS_MAX =>
                 {
                     assert_eq!(forward_count, backward_count, "row counts differ by direction");
-                    outcome.add_size(forward_count);
+                    outcome.add_magnitude(forward_count);
                 }
                 (Err(error), _) | (_, Err(error)) => outcome.add_text(&error.to_string()),
                 _ => {}
@@ -144,7 +144,7 @@ fn count_rows(bucket: &BucketReader, is_forward: bool) -> mainstay_bolt::Result<
 }
 
 /// Commits a few batches and asserts that the file remains valid.
-fn write_and_recheck(
+fn check_db_stays_valid_after_commits(
     mut bolt: Bolt,
     commit_selector: u8,
     disk: &SimDisk,
@@ -157,10 +157,10 @@ fn write_and_recheck(
     assert!(is_valid, "open accepted a file that fails the check: {:?}", bolt.check());
     scan_buckets(&bolt.reader(), outcome);
 
-    for round in 0..u32::from(commit_selector % 4) {
+    for commit_number in 0..u32::from(commit_selector % 4) {
         let mut batch = WriteBatch::new();
         for row in 0..20_u32 {
-            let key = Bytes::copy_from_slice(&(row * 7 + round).to_be_bytes());
+            let key = Bytes::copy_from_slice(&(row * 7 + commit_number).to_be_bytes());
             if row % 3 == 2 {
                 batch.delete(b"key", key);
             } else {

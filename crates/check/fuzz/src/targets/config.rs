@@ -52,13 +52,13 @@ fn run_input(input: &[u8]) -> u64 {
 
     let mut outcome = OutcomeHasher::default();
     match load_result {
-        ConfigOutcome::Run { notices, .. } => outcome.add_size(notices.len()),
+        ConfigOutcome::Run { notices, .. } => outcome.add_magnitude(notices.len()),
         ConfigOutcome::Print { code, stderr, .. } => {
             outcome.add(u64::from(code));
-            outcome.add_size(stderr.len());
+            outcome.add_magnitude(stderr.len());
         }
-        ConfigOutcome::Refused { error: invalid, .. } => {
-            let message = invalid.to_string();
+        ConfigOutcome::Refused { error, .. } => {
+            let message = error.to_string();
             outcome.add_text(message.get(..24).unwrap_or(&message));
         }
     }

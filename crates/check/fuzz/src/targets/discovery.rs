@@ -35,7 +35,7 @@ fn run_input(input: &[u8]) -> u64 {
 
     let text = String::from_utf8_lossy(bytes);
     if let Ok(member_list) = InitialCluster::parse(&text) {
-        outcome.add_size(member_list.len());
+        outcome.add_magnitude(member_list.len());
         outcome.add(u64::from(member_list.has_duplicate_url()));
         // Formatting and parsing must round-trip.
         assert_eq!(InitialCluster::parse(&member_list.to_string()).as_ref(), Ok(&member_list));

@@ -13,7 +13,7 @@ use pb::request_op::Request as Op;
 use crate::FuzzTarget;
 use crate::input::{InputReader, write_length_prefixed};
 use crate::outcome::OutcomeHasher;
-use crate::test_machine::{LEASE_ID, TestMachine, encode_request, put_request, setup_entries};
+use crate::test_member::{FuzzedMember, LEASE_ID, encode_request, put_request, setup_entries};
 
 pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "entries", seed_inputs, run_input };
 
@@ -113,8 +113,8 @@ fn seed_inputs() -> Vec<Vec<u8>> {
 
 fn run_input(input: &[u8]) -> u64 {
     let mut reader = InputReader::new(input);
-    let mut member = TestMachine::new();
-    let mut peer = TestMachine::new();
+    let mut member = FuzzedMember::new();
+    let mut peer = FuzzedMember::new();
     let mut outcome = OutcomeHasher::default();
 
     for _ in 0..ENTRIES_MAX {
@@ -144,7 +144,7 @@ fn run_input(input: &[u8]) -> u64 {
 
     let digest = member.digest();
     assert_eq!(digest, peer.digest(), "the proposer and its peer diverged");
-    outcome.add_size(member.read_all().expect("the disk has no faults"));
+    outcome.add_magnitude(member.read_all_keys().expect("the disk has no faults"));
 
     let restarted_member = member.restart();
     assert_eq!(digest, restarted_member.digest(), "the state changed across a restart");
@@ -166,8 +166,8 @@ pub(crate) fn hash_apply_result(
                 }
                 Err(error) => outcome.add_text(&error.to_string()),
             }
-            outcome.add_size(applied_entry.events.len());
-            outcome.add_size(applied_entry.lease_changes.len());
+            outcome.add_magnitude(applied_entry.events.len());
+            outcome.add_magnitude(applied_entry.lease_changes.len());
         }
         Err(stop_error) => outcome.add_text(&stop_error.reason.to_string()),
     }

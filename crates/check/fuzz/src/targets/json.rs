@@ -51,8 +51,12 @@ fn seed_inputs() -> Vec<Vec<u8>> {
 
     let deeply_nested_txn =
         format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(60), "{}".repeat(3));
-    let make_seed = |(rpc_index, text): (u8, &str)| [&[rpc_index, 7], text.as_bytes()].concat();
-    requests.into_iter().map(make_seed).chain([make_seed((2, &deeply_nested_txn))]).collect()
+    let make_seed = |rpc_index: u8, text: &str| [&[rpc_index, 7], text.as_bytes()].concat();
+    requests
+        .into_iter()
+        .map(|(rpc_index, text)| make_seed(rpc_index, text))
+        .chain([make_seed(2, &deeply_nested_txn)])
+        .collect()
 }
 
 fn run_input(input: &[u8]) -> u64 {
@@ -115,7 +119,7 @@ fn check_json_round_trip(descriptor: &MessageDescriptor, text: &[u8], outcome: &
                 .expect("a parsed message can be serialized");
 
             assert_eq!(first_json, second_json);
-            outcome.add_size(message.len());
+            outcome.add_magnitude(message.len());
         }
     }
 }

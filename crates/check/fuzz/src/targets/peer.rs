@@ -54,7 +54,7 @@ fn sample_messages() -> Vec<Message> {
     MessageKind::ALL.map(make_message).to_vec()
 }
 
-/// Returns three appends in sequence, and one out of sequence.
+/// Returns three append messages with consecutive indexes, and one that goes back in the log.
 fn sample_appends() -> Vec<Message> {
     let make_append = |index: u64, count: u64| {
         let make_entry = |index| Entry {
@@ -113,14 +113,14 @@ fn run_input(bytes: &[u8]) -> u64 {
                 let mut decoder = AppendStreamDecoder::new(MemberId(1), MemberId(2));
                 decode_in_chunks(rest, chunk_len, |chunks| decoder.decode(chunks))
             };
-            check_stream(decode_stream, *chunk_len, rest.len())
+            check_chunked_decoding(decode_stream, *chunk_len, rest.len())
         }
         MODE_MESSAGE_STREAM => {
             let decode_stream = |chunk_len| {
                 let mut decoder = MessageStreamDecoder::new(MESSAGE_BYTES_MAX);
                 decode_in_chunks(rest, chunk_len, |chunks| decoder.decode(chunks))
             };
-            check_stream(decode_stream, *chunk_len, rest.len())
+            check_chunked_decoding(decode_stream, *chunk_len, rest.len())
         }
         _ => match decode_message(Bytes::copy_from_slice(rest)) {
             Ok(message) => {
@@ -136,7 +136,7 @@ fn run_input(bytes: &[u8]) -> u64 {
 type DecodedStream = (Vec<PeerStreamItem>, Option<PeerProtocolError>);
 
 /// Decodes a stream both whole and in chunks, and asserts that the results match.
-fn check_stream(
+fn check_chunked_decoding(
     decode_stream: impl Fn(usize) -> DecodedStream,
     chunk_len: u8,
     stream_len: usize,

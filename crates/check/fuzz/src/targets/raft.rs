@@ -69,15 +69,15 @@ fn seed_inputs() -> Vec<Vec<u8>> {
 
 fn new_raft(is_leader: bool) -> Raft {
     let entries = (1..=3).map(|index| entry(1, index)).collect();
-    let log_start = InitialRaftLog { entries, ..InitialRaftLog::default() };
+    let initial_log = InitialRaftLog { entries, ..InitialRaftLog::default() };
     let hard_state = HardState { term: Term(1), vote: MemberId(1), commit: Index(1) };
     let config = RaftConfig { pre_vote: false, ..RaftConfig::new(MemberId(1)) };
-    let mut raft = Raft::new(config, hard_state, conf_state(), log_start)
+    let mut raft = Raft::new(config, hard_state, conf_state(), initial_log)
         .expect("the initial state is consistent");
 
     if is_leader {
         raft.campaign();
-        execute_output(&mut raft, &mut OutcomeHasher::default());
+        process_raft_output(&mut raft, &mut OutcomeHasher::default());
         for voter in [2, 3].map(MemberId) {
             let vote_response = Message {
                 kind: MessageKind::VoteResp,
@@ -88,21 +88,21 @@ fn new_raft(is_leader: bool) -> Raft {
             };
             let _ = raft.step(vote_response);
         }
-        execute_output(&mut raft, &mut OutcomeHasher::default());
+        process_raft_output(&mut raft, &mut OutcomeHasher::default());
     }
     raft
 }
 
 /// Processes Raft's pending output, as the runtime would.
-fn execute_output(raft: &mut Raft, outcome: &mut OutcomeHasher) {
+fn process_raft_output(raft: &mut Raft, outcome: &mut OutcomeHasher) {
     for _ in 0..8 {
         if !raft.has_output() {
             return;
         }
 
         let output = raft.take_output();
-        outcome.add_size(output.messages.len() + output.after_persist.len());
-        outcome.add_size(output.entries.len());
+        outcome.add_magnitude(output.messages.len() + output.after_persist.len());
+        outcome.add_magnitude(output.entries.len());
         for message in output.messages.iter().chain(&output.after_persist) {
             let bytes = message_to_pb(message).encode_to_vec();
             let decoded_message =
@@ -134,7 +134,7 @@ fn run_input(input: &[u8]) -> u64 {
         let bytes = reader.read_length_prefixed();
         let Ok(proto_message) = raftpb::Message::decode(bytes) else {
             raft.tick();
-            execute_output(&mut raft, &mut outcome);
+            process_raft_output(&mut raft, &mut outcome);
             continue;
         };
 
@@ -145,7 +145,7 @@ fn run_input(input: &[u8]) -> u64 {
             },
             Err(error) => outcome.add_text(&error.to_string()),
         }
-        execute_output(&mut raft, &mut outcome);
+        process_raft_output(&mut raft, &mut outcome);
     }
 
     outcome.add(raft.status().term.0.min(8));
@@ -167,7 +167,7 @@ fn message_to_pb(message: &Message) -> raftpb::Message {
         reject: Some(message.reject),
         reject_hint: Some(message.reject_hint.0),
         context: (!message.context.is_empty()).then(|| message.context.clone()),
-        // Used only between the threads of an upstream member.
+        // Upstream etcd uses the last two fields only internally, never between members.
         vote: None,
         responses: Vec::new(),
     }
@@ -179,14 +179,14 @@ fn message_to_pb(message: &Message) -> raftpb::Message {
 /// # Errors
 /// Fails if the type of the message or of one of its entries is unknown.
 fn message_from_pb(message: raftpb::Message) -> Result<Message, UnknownRaftKind> {
-    let number = message.r#type.unwrap_or_default();
+    let type_number = message.r#type.unwrap_or_default();
     let entries: Result<Vec<Entry>, UnknownRaftKind> =
         message.entries.into_iter().map(entry_from_pb).collect();
     let snapshot = message.snapshot.map(snapshot_from_pb);
 
     Ok(Message {
-        kind: MessageKind::from_number(number)
-            .ok_or(UnknownRaftKind { type_name: "message", number })?,
+        kind: MessageKind::from_number(type_number)
+            .ok_or(UnknownRaftKind { type_name: "message", number: type_number })?,
         to: MemberId(message.to.unwrap_or_default()),
         from: MemberId(message.from.unwrap_or_default()),
         term: Term(message.term.unwrap_or_default()),
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn message_from_pb_rejects_unknown_type() {
+    fn raft_message_with_unknown_type_is_rejected() {
         let unknown_message = raftpb::Message { r#type: Some(99), ..raftpb::Message::default() };
         assert_eq!(
             message_from_pb(unknown_message),

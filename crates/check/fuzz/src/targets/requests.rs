@@ -12,7 +12,7 @@ use mainstay_types::limits::TXN_OPS_DEFAULT;
 use super::entries::{hash_apply_result, sample_txn};
 use crate::FuzzTarget;
 use crate::outcome::OutcomeHasher;
-use crate::test_machine::{LEASE_ID, TestMachine, encode_request, put_request};
+use crate::test_member::{FuzzedMember, LEASE_ID, encode_request, put_request};
 
 pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "requests", seed_inputs, run_input };
 
@@ -69,7 +69,7 @@ fn run_input(input: &[u8]) -> u64 {
     let mut outcome = OutcomeHasher::default();
     outcome.add(u64::from(request_type));
 
-    let mut member = TestMachine::new();
+    let mut member = FuzzedMember::new();
     // Empty data means that the request does not go through the log.
     let entry_data = match request_type {
         0 => handle_range(&member, bytes, &mut outcome),
@@ -90,7 +90,7 @@ fn run_input(input: &[u8]) -> u64 {
             if let Err(error) = applied_entry.outcome {
                 outcome.add_text(&error.to_string());
             }
-            outcome.add_size(member.read_all().expect("the disk has no faults"));
+            outcome.add_magnitude(member.read_all_keys().expect("the disk has no faults"));
         }
     }
     outcome.finish()
@@ -101,31 +101,31 @@ fn decode_request<M: Message + Default>(bytes: Bytes) -> anyhow::Result<M> {
 }
 
 fn handle_range(
-    member: &TestMachine,
+    member: &FuzzedMember,
     bytes: Bytes,
     outcome: &mut OutcomeHasher,
 ) -> anyhow::Result<Vec<u8>> {
     let request: pb::RangeRequest = decode_request(bytes)?;
     check::validate_range(&request)?;
-    match member.machine.view().range(&request) {
-        Ok(response) => outcome.add_size(response.kvs.len()),
+    match member.state_machine.view().range(&request) {
+        Ok(response) => outcome.add_magnitude(response.kvs.len()),
         Err(error) => outcome.add_text(&error.to_string()),
     }
     Ok(Vec::new())
 }
 
 fn handle_txn(
-    member: &TestMachine,
+    member: &FuzzedMember,
     bytes: Bytes,
     outcome: &mut OutcomeHasher,
 ) -> anyhow::Result<Vec<u8>> {
     let request: pb::TxnRequest = decode_request(bytes)?;
-    outcome.add_size(quota::txn_cost_bytes(&request) as usize);
+    outcome.add_magnitude(quota::txn_cost_bytes(&request) as usize);
     check::validate_txn(&request, TXN_OPS_DEFAULT)?;
 
     if classify::is_read_only(&request) {
-        match classify::execute_read_only_txn(&member.machine.view(), &request) {
-            Ok(response) => outcome.add_size(response.responses.len()),
+        match classify::execute_read_only_txn(&member.state_machine.view(), &request) {
+            Ok(response) => outcome.add_magnitude(response.responses.len()),
             Err(error) => outcome.add_text(&error.to_string()),
         }
     }

@@ -17,19 +17,19 @@ use super::entries::{hash_apply_result, sample_txn};
 use crate::FuzzTarget;
 use crate::input::{InputReader, write_length_prefixed};
 use crate::outcome::OutcomeHasher;
-use crate::test_machine::{DB_PATH, LEASE_ID, TestMachine, encode_request, put_request};
+use crate::test_member::{DB_PATH, FuzzedMember, LEASE_ID, encode_request, put_request};
 
 pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "rows", seed_inputs, run_input };
 
 const OPTIONS: BoltOptions = BoltOptions { page_size: 1024, no_sync: true };
 
 fn seed_inputs() -> Vec<Vec<u8>> {
-    let member = TestMachine::new().restart();
+    let member = FuzzedMember::new().restart();
     let mut all_rows = Vec::new();
     let mut key_rows = Vec::new();
     for (bucket_index, bucket) in Bucket::ALL.into_iter().enumerate() {
         for (key, value) in
-            member.machine.backend().read_bucket(bucket).expect("the disk has no faults")
+            member.state_machine.backend().read_bucket(bucket).expect("the disk has no faults")
         {
             let mut row = vec![bucket_index as u8];
             write_length_prefixed(&mut row, &key);
@@ -96,7 +96,7 @@ fn probe_requests(revision: i64) -> Vec<Vec<u8>> {
 fn run_input(input: &[u8]) -> u64 {
     let disk = disk_with_rows(input);
     let mut outcome = OutcomeHasher::default();
-    let mut member = match TestMachine::open(&disk) {
+    let mut member = match FuzzedMember::open(&disk) {
         Ok(member) => member,
         Err(error) => {
             outcome.add_text(&error.to_string());
@@ -104,16 +104,16 @@ fn run_input(input: &[u8]) -> u64 {
         }
     };
 
-    match member.read_all() {
-        Ok(key_count) => outcome.add_size(key_count),
+    match member.read_all_keys() {
+        Ok(key_count) => outcome.add_magnitude(key_count),
         Err(error) => outcome.add_text(&error.to_string()),
     }
 
-    let revision = member.machine.view().revision();
-    let (applied_index, _) = member.machine.last_applied();
+    let revision = member.state_machine.view().revision();
+    let (applied_index, _) = member.state_machine.last_applied();
     if applied_index.0 > u64::MAX / 2 {
-        // No log gets this long, so startup would reject the database when it compares the
-        // applied index with the WAL.
+        // Skip this input. No real log gets this long, so startup would reject the database when it
+        // compares the applied index with the WAL.
         return outcome.finish();
     }
 

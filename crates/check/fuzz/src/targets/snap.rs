@@ -99,12 +99,12 @@ fn check_snap_file(bytes: &[u8], term: u64, index: u64, outcome: &mut OutcomeHas
         }
     }
 
-    let make_mark =
+    let make_snapshot_record =
         |term, index| SnapshotRecord { index: Index(index), term: Term(term), conf_state: None };
-    let marks = [make_mark(1, 1), make_mark(term, index)];
+    let snapshot_records = [make_snapshot_record(1, 1), make_snapshot_record(term, index)];
     let (newest_snapshot, damaged_files) =
-        load_newest(&disk, dir, &marks).expect("the disk has no faults");
-    outcome.add_size(damaged_files.len());
+        load_newest(&disk, dir, &snapshot_records).expect("the disk has no faults");
+    outcome.add_magnitude(damaged_files.len());
     if (term, index) != (1, 1) {
         assert!(newest_snapshot.is_some(), "loading did not fall back to the older snapshot");
     }
@@ -121,7 +121,7 @@ fn check_v2_store(json: &[u8], outcome: &mut OutcomeHasher) {
                 membership.members().map(|member| member.id).collect::<Vec<_>>()
             };
             assert_eq!(member_ids(&round_trip_membership), member_ids(&v2_store.membership));
-            outcome.add_size(member_ids(&round_trip_membership).len());
+            outcome.add_magnitude(member_ids(&round_trip_membership).len());
         }
         Err(error) => outcome.add_text(&error.to_string()),
     }

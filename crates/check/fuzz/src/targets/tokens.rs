@@ -121,15 +121,15 @@ fn check_headers(text: &[u8], outcome: &mut OutcomeHasher) {
     let headers: Vec<(&[u8], &[u8])> = text
         .split(|byte| *byte == b'\n')
         .filter_map(|line| {
-            let colon = line.iter().position(|byte| *byte == b':')?;
-            Some((&line[..colon], line[colon + 1..].trim_ascii()))
+            let colon_offset = line.iter().position(|byte| *byte == b':')?;
+            Some((&line[..colon_offset], line[colon_offset + 1..].trim_ascii()))
         })
         .collect();
 
-    for api in fuzz_targets::ClientProtocol::ALL {
-        let (token, accepts_certificate) = fuzz_targets::extract_credentials(api, &headers);
+    for protocol in fuzz_targets::ClientProtocol::ALL {
+        let (token, accepts_certificate) = fuzz_targets::extract_credentials(protocol, &headers);
         outcome.add(u64::from(token.is_some()) << 1 | u64::from(accepts_certificate));
-        assert!(!accepts_certificate || api == fuzz_targets::ClientProtocol::Grpc);
+        assert!(!accepts_certificate || protocol == fuzz_targets::ClientProtocol::Grpc);
 
         let Some(token) = token.filter(|token| !token.is_empty()) else { continue };
         let contains_token =
@@ -152,8 +152,8 @@ fn check_token(token: &str, outcome: &mut OutcomeHasher) {
         "the fingerprint reveals {token:?}"
     );
 
-    for (jwt, signed_token) in issuers.signers.iter().zip(&issuers.signed_tokens) {
-        match jwt.verify(token, NOW) {
+    for (signer, signed_token) in issuers.signers.iter().zip(&issuers.signed_tokens) {
+        match signer.verify(token, NOW) {
             Ok(_) => assert_eq!(token, signed_token, "a forged token was accepted"),
             Err(error) => outcome.add_text(&error.to_string()),
         }

@@ -42,12 +42,12 @@ fn disk_with_wal(entry_count: u64, data: &[u8]) -> SimDisk {
         .expect("a new WAL can be created");
 
     for index in 1..=entry_count {
-        let state = HardState { term: Term(2), vote: MemberId(7), commit: Index(index - 1) };
-        wal.save(Some(&state), &[entry(index, data)], true).expect("the disk has no faults");
+        let hard_state = HardState { term: Term(2), vote: MemberId(7), commit: Index(index - 1) };
+        wal.save(Some(&hard_state), &[entry(index, data)], true).expect("the disk has no faults");
         if index == 3 {
             let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
-            let mark = SnapshotRecord { index: Index(2), term: Term(2), conf_state };
-            wal.save_snapshot(&mark).expect("the disk has no faults");
+            let snapshot_record = SnapshotRecord { index: Index(2), term: Term(2), conf_state };
+            wal.save_snapshot(&snapshot_record).expect("the disk has no faults");
         }
     }
 
@@ -70,18 +70,22 @@ fn seed_inputs() -> Vec<Vec<u8>> {
 
     // Protobuf payloads for a metadata, snapshot, hard state and entry record.
     let metadata = [8, 7, 16, 8];
-    let mark = [8, 0, 16, 0];
-    let state = [8, 2, 16, 7, 24, 0];
+    let snapshot_record = [8, 0, 16, 0];
+    let hard_state = [8, 2, 16, 7, 24, 0];
     let entry = [8, 0, 16, 2, 24, 1, 34, 1, 120];
 
     let mut seed = vec![MODE_RECORDS];
-    for (record_type, data) in [(1, &metadata[..]), (5, &mark), (2, &entry), (3, &state)] {
+    for (record_type, data) in
+        [(1, &metadata[..]), (5, &snapshot_record), (2, &entry), (3, &hard_state)]
+    {
         seed.push(record_type);
         write_length_prefixed(&mut seed, data);
     }
     seeds.push(seed.clone());
 
-    for (record_type, data) in [(NEW_SEGMENT, &[][..]), (1, &metadata), (3, &state), (2, &entry)] {
+    for (record_type, data) in
+        [(NEW_SEGMENT, &[][..]), (1, &metadata), (3, &hard_state), (2, &entry)]
+    {
         seed.push(record_type);
         write_length_prefixed(&mut seed, data);
     }
@@ -162,36 +166,37 @@ fn run_input(input: &[u8]) -> u64 {
     }
 
     let mut outcome = OutcomeHasher::default();
-    let marks = valid_snapshots(&disk, dir);
-    let mut start_marks = vec![SnapshotRecord::default()];
-    match marks {
-        Ok(marks) => start_marks.extend(marks.into_iter().take(2)),
+    let snapshot_records = valid_snapshots(&disk, dir);
+    let mut start_snapshots = vec![SnapshotRecord::default()];
+    match snapshot_records {
+        Ok(snapshot_records) => start_snapshots.extend(snapshot_records.into_iter().take(2)),
         Err(error) => outcome.add_text(&error.to_string()),
     }
 
-    for start_mark in start_marks {
-        match check_read_and_reopen(&disk, &start_mark) {
-            Ok(entry_count) => outcome.add_size(entry_count),
+    for start_snapshot in start_snapshots {
+        match check_read_and_reopen(&disk, &start_snapshot) {
+            Ok(entry_count) => outcome.add_magnitude(entry_count),
             Err(error) => outcome.add_text(&error.to_string()),
         }
     }
     outcome.finish()
 }
 
-/// Checks that reading and opening the WAL at `start_mark` agree, that a failed open leaves the
+/// Checks that reading and opening the WAL at `start_snapshot` agree, that a failed open leaves the
 /// files unchanged, and that an opened WAL can be appended to and reopened. Returns the number of
 /// entries.
-fn check_read_and_reopen(disk: &SimDisk, start_mark: &SnapshotRecord) -> Result<usize, WalError> {
+fn check_read_and_reopen(disk: &SimDisk, start_snapshot: &SnapshotRecord) -> Result<usize, WalError> {
     let disk = disk.copy();
     let dir = Path::new(WAL_DIR);
-    let read_result = read(&disk, dir, start_mark);
+    let read_result = read(&disk, dir, start_snapshot);
     let read_files = |disk: &SimDisk| -> Vec<_> {
         disk.paths().into_iter().map(|path| disk.contents(path)).collect()
     };
     let original_files = read_files(&disk);
 
     let shared_disk = Arc::new(disk.clone());
-    let (mut wal, replay) = match Wal::open_with(shared_disk.clone(), dir, start_mark, OPTIONS) {
+    let (mut wal, replay) = match Wal::open_with(shared_disk.clone(), dir, start_snapshot, OPTIONS)
+    {
         Ok(wal_and_replay) => wal_and_replay,
         Err(error) => {
             assert!(read_result.is_err(), "a readable WAL failed to open: {error}");
@@ -205,7 +210,7 @@ fn check_read_and_reopen(disk: &SimDisk, start_mark: &SnapshotRecord) -> Result<
         (&replay.entries, replay.hard_state)
     );
 
-    let last_index = replay.entries.last().map_or(start_mark.index, |entry| entry.index);
+    let last_index = replay.entries.last().map_or(start_snapshot.index, |entry| entry.index);
     if last_index.0 == u64::MAX || wal.last_index() != last_index {
         return Ok(replay.entries.len());
     }
@@ -213,7 +218,7 @@ fn check_read_and_reopen(disk: &SimDisk, start_mark: &SnapshotRecord) -> Result<
     wal.save(None, std::slice::from_ref(&next_entry), true)?;
     wal.close()?;
 
-    let (_, second_replay) = Wal::open_with(shared_disk, dir, start_mark, OPTIONS)?;
+    let (_, second_replay) = Wal::open_with(shared_disk, dir, start_snapshot, OPTIONS)?;
     assert_eq!(second_replay.entries.last(), Some(&next_entry), "the appended entry was lost");
     assert_eq!(second_replay.entries.len(), replay.entries.len() + 1);
     Ok(replay.entries.len())

@@ -74,7 +74,7 @@ fn run_input(input: &[u8]) -> u64 {
         let unchunked_output = fuzz_http2_filters(bytes, total_len);
         let chunked_output = fuzz_http2_filters(bytes, chunk_len);
         assert_eq!(unchunked_output, chunked_output, "the chunk size changed the result");
-        outcome.add_size(unchunked_output.len().abs_diff(bytes.len()));
+        outcome.add_magnitude(unchunked_output.len().abs_diff(bytes.len()));
     } else {
         let unchunked_output =
             fuzz_targets::decode_websocket_frames(bytes, total_len, MESSAGE_BYTES_MAX);
@@ -84,7 +84,7 @@ fn run_input(input: &[u8]) -> u64 {
         );
         let (frames, close_code) = unchunked_output;
         assert!(frames.iter().all(|frame| frame.len() <= MESSAGE_BYTES_MAX));
-        outcome.add_size(frames.len());
+        outcome.add_magnitude(frames.len());
         outcome.add(close_code.map_or(0, u64::from));
     }
     outcome.finish()

@@ -22,7 +22,7 @@ pub const DB_PATH: &str = "/snap/db";
 /// ID of the lease that [`setup_entries`] grants.
 pub const LEASE_ID: i64 = 100;
 /// Maximum number of steps in which a compaction must finish.
-const COMPACTION_SLICES_MAX: usize = 1000;
+const COMPACTION_STEPS_MAX: usize = 1000;
 
 /// The state that must be the same on all members that applied the same entries.
 #[derive(Debug, PartialEq)]
@@ -33,15 +33,15 @@ pub struct ReplicatedStateDigest {
 }
 
 /// A state machine that fuzz targets can apply entries to and restart.
-pub struct TestMachine {
+pub struct FuzzedMember {
     /// The disk that holds the database.
     pub disk: SimDisk,
     /// The state machine under test.
-    pub machine: StateMachine,
+    pub state_machine: StateMachine,
 }
 
 /// Returns the state machine options that all fuzz targets use.
-pub fn machine_options() -> StateMachineOptions {
+pub fn state_machine_options() -> StateMachineOptions {
     StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -51,11 +51,14 @@ pub fn machine_options() -> StateMachineOptions {
     }
 }
 
-/// Encodes an `InternalRaftRequest` as entry data, after `fill` has set its operation.
-pub fn encode_request(id: u64, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
+/// Encodes an `InternalRaftRequest` as entry data. `set_operation` fills in the request's body.
+pub fn encode_request(
+    id: u64,
+    set_operation: impl FnOnce(&mut pb::InternalRaftRequest),
+) -> Vec<u8> {
     let header = Some(pb::RequestHeader { id, ..Default::default() });
     let mut request = pb::InternalRaftRequest { header, ..Default::default() };
-    fill(&mut request);
+    set_operation(&mut request);
     request.encode_to_vec()
 }
 
@@ -87,8 +90,8 @@ pub fn setup_entries() -> Vec<(EntryKind, Vec<u8>)> {
         (EntryKind::ConfChange, encode_member_add(9, true)),
         (EntryKind::Normal, Vec::new()),
     ];
-    let mut add_request = |fill: &mut dyn FnMut(&mut pb::InternalRaftRequest)| {
-        entries.push((EntryKind::Normal, encode_request(1, fill)));
+    let mut add_request = |set_operation: &mut dyn FnMut(&mut pb::InternalRaftRequest)| {
+        entries.push((EntryKind::Normal, encode_request(1, set_operation)));
     };
 
     let version = membershippb::ClusterVersionSetRequest { ver: "3.5.0".into() };
@@ -107,34 +110,34 @@ pub fn setup_entries() -> Vec<(EntryKind, Vec<u8>)> {
     entries
 }
 
-impl TestMachine {
+impl FuzzedMember {
     /// Opens the state machine on a disk.
     ///
     /// # Errors
     /// Fails if the database cannot be loaded.
-    pub fn open(disk: &SimDisk) -> Result<TestMachine, StateLoadError> {
+    pub fn open(disk: &SimDisk) -> Result<FuzzedMember, StateLoadError> {
         let shared_disk = Arc::new(disk.clone());
-        let machine = StateMachine::open(
+        let state_machine = StateMachine::open(
             shared_disk,
             Path::new(DB_PATH),
             BackendOptions::default(),
-            machine_options(),
+            state_machine_options(),
         )?;
-        Ok(TestMachine { disk: disk.clone(), machine })
+        Ok(FuzzedMember { disk: disk.clone(), state_machine })
     }
 
     /// Returns a state machine that has applied [`setup_entries`].
     ///
     /// # Panics
     /// Panics if a setup entry cannot be applied, which indicates a bug.
-    pub fn new() -> TestMachine {
+    pub fn new() -> FuzzedMember {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new("/snap")).expect("the disk has no faults");
-        let mut test_machine = TestMachine::open(&disk).expect("a new database can be created");
+        let mut member = FuzzedMember::open(&disk).expect("a new database can be created");
         for (kind, data) in setup_entries() {
-            test_machine.apply(kind, &data, true).expect("the setup entries are valid");
+            member.apply(kind, &data, true).expect("the setup entries are valid");
         }
-        test_machine
+        member
     }
 
     /// Applies an entry at the next index, and runs any compaction that it starts to completion.
@@ -147,19 +150,19 @@ impl TestMachine {
         data: &[u8],
         is_local: bool,
     ) -> Result<AppliedEntry, FatalApplyError> {
-        let index = self.machine.last_applied().0.next();
+        let index = self.state_machine.last_applied().0.next();
         let data = Bytes::copy_from_slice(data);
         let entry = Entry { term: Term(1), index, kind, data };
 
-        let mut applied_entry = self.machine.apply(&entry, |_| is_local)?;
+        let mut applied_entry = self.state_machine.apply(&entry, |_| is_local)?;
         if let Some(batch) = applied_entry.batch.take() {
-            self.machine.backend().append(batch);
+            self.state_machine.backend().append(batch);
         }
 
-        for round in 0.. {
-            let Some((batch, _)) = self.machine.run_compaction_step(3) else { break };
-            self.machine.backend().append(batch);
-            assert!(round < COMPACTION_SLICES_MAX, "the compaction does not finish");
+        for step in 0.. {
+            let Some((batch, _)) = self.state_machine.run_compaction_step(3) else { break };
+            self.state_machine.backend().append(batch);
+            assert!(step < COMPACTION_STEPS_MAX, "the compaction does not finish");
         }
         Ok(applied_entry)
     }
@@ -169,10 +172,10 @@ impl TestMachine {
     /// # Panics
     /// Panics if the keys cannot be hashed.
     pub fn digest(&self) -> ReplicatedStateDigest {
-        let view = self.machine.view();
+        let view = self.state_machine.view();
         let hash = view.hash_kv(0).expect("the state can be read");
         let membership_and_alarms =
-            format!("{:?} {:?}", self.machine.membership(), self.machine.alarms());
+            format!("{:?} {:?}", self.state_machine.membership(), self.state_machine.alarms());
         ReplicatedStateDigest { hash, revision: view.revision(), membership_and_alarms }
     }
 
@@ -180,19 +183,19 @@ impl TestMachine {
     ///
     /// # Panics
     /// Panics if the database cannot be committed or reloaded.
-    pub fn restart(self) -> TestMachine {
-        self.machine.backend().commit().expect("the disk has no faults");
+    pub fn restart(self) -> FuzzedMember {
+        self.state_machine.backend().commit().expect("the disk has no faults");
         let disk = self.disk.clone();
         drop(self);
-        TestMachine::open(&disk).expect("the database reopens after a commit")
+        FuzzedMember::open(&disk).expect("the database reopens after a commit")
     }
 
     /// Reads all keys in every sort order and at past revisions. Returns the number of keys.
     ///
     /// # Errors
     /// Fails if any of the reads fails.
-    pub fn read_all(&self) -> Result<usize, mainstay_mvcc::MvccError> {
-        let view = self.machine.view();
+    pub fn read_all_keys(&self) -> Result<usize, mainstay_mvcc::MvccError> {
+        let view = self.state_machine.view();
         let all_keys_request =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         let response = view.range(&all_keys_request)?;
@@ -220,8 +223,8 @@ impl TestMachine {
     }
 }
 
-impl Default for TestMachine {
-    fn default() -> TestMachine {
-        TestMachine::new()
+impl Default for FuzzedMember {
+    fn default() -> FuzzedMember {
+        FuzzedMember::new()
     }
 }
