@@ -1,5 +1,5 @@
-//! Enables authentication if the plan calls for it. Clients then write as root, and renew leases as
-//! an ordinary user with write access to the leased keys.
+//! Enables authentication in some of the runs. Clients then write as root, and renew leases as an
+//! ordinary user with write access to the leased keys.
 
 use mainstay_apply::AuthInfo;
 use mainstay_proto::{authpb, etcdserverpb as pb};
@@ -18,7 +18,7 @@ pub(crate) fn credentials(name: &str) -> AuthInfo {
 }
 
 /// Returns the requests that set up users and roles and then enable authentication, in order.
-fn setup_requests() -> Vec<pb::InternalRaftRequest> {
+fn auth_setup_requests() -> Vec<pb::InternalRaftRequest> {
     let empty_request = pb::InternalRaftRequest::default;
     let mut requests = Vec::new();
     for name in [ROOT, LEASE_HOLDER].map(str::to_owned) {
@@ -55,10 +55,11 @@ impl World {
             return false;
         }
 
-        let Some(request) = setup_requests().into_iter().nth(self.auth_setup.applied_count) else {
+        let Some(request) = auth_setup_requests().into_iter().nth(self.auth_setup.applied_count)
+        else {
             return true;
         };
-        let target = self.draw_node();
+        let target = self.pick_random_node();
         self.auth_setup.pending_op = Some(self.send_request(target, None, propose(request)));
         false
     }

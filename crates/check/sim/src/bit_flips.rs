@@ -29,7 +29,7 @@ const HASH_CHECK_INTERVAL: u64 = 10 * SECOND;
 
 /// Returns whether `bytes` starts with a key or value that a client wrote. As in etcd, hashes cover
 /// only those rows.
-fn is_row_start(bytes: &[u8]) -> bool {
+fn starts_with_client_data(bytes: &[u8]) -> bool {
     let is_key = [b"k0", b"k1", b"r0", b"r1"].iter().any(|key| bytes.starts_with(*key));
     let is_value = bytes.first() == Some(&b'v') && bytes.get(1..4).is_some_and(is_all_digits);
     is_key || is_value
@@ -60,15 +60,15 @@ fn has_equal_history(suspect: &RunningNode, peer: &RunningNode) -> bool {
 
 /// Describes the state that a digest covers in addition to the key-value rows.
 fn describe_non_kv_state(process: &RunningNode) -> String {
-    let machine = process.member.state_machine();
-    let leases = machine.leases();
+    let state_machine = process.member.state_machine();
+    let leases = state_machine.leases();
     let keys_by_lease =
         leases.leases().map(|lease| (lease.id.0, leases.keys(lease.id).collect::<Vec<_>>()));
     format!(
         "{} keys, leases {:?}, members {}",
-        machine.view().len(),
+        state_machine.view().len(),
         keys_by_lease.collect::<Vec<_>>(),
-        String::from_utf8_lossy(&machine.snapshot_v2_json())
+        String::from_utf8_lossy(&state_machine.snapshot_v2_json())
     )
 }
 
@@ -78,8 +78,9 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
             return;
         };
-        // The other meta page is only valid after a complete commit, because the next commit
-        // overwrites the pages that it refers to.
+        // The member will have to fall back to the other meta page. That is only possible after a
+        // complete commit, because an interrupted one may have overwritten the pages that the older
+        // meta page refers to.
         if node.faults.has_lost_log_end
             || !node.process.as_ref().is_some_and(|process| process.is_last_commit_complete)
         {
@@ -104,10 +105,10 @@ impl World {
         };
 
         node.power_off(&mut self.ctx);
-        let db = node.disk.contents(snap_dir().join("db")).unwrap_or_default();
-        let starts_row = |offset: &usize| is_row_start(&db[*offset..]);
+        let db_bytes = node.disk.contents(snap_dir().join("db")).unwrap_or_default();
+        let is_row_offset = |offset: &usize| starts_with_client_data(&db_bytes[*offset..]);
         let row_offsets: Vec<usize> =
-            (2 * PAGE_BYTES as usize..db.len()).filter(starts_row).collect();
+            (2 * PAGE_BYTES as usize..db_bytes.len()).filter(is_row_offset).collect();
         self.boot_later(id, 5 * SECOND);
         if row_offsets.is_empty() {
             return;
@@ -158,7 +159,7 @@ impl World {
     /// the member once the damage is confirmed.
     pub(crate) fn run_corruption_check(&mut self, id: MemberId) {
         if self.removed_members.contains(&id) {
-            return self.request_replacement(id);
+            return self.request_replacement_member(id);
         }
         if !self.nodes.get(&id).is_some_and(|node| node.faults.may_be_damaged) {
             return;
@@ -167,14 +168,14 @@ impl World {
         let interval = if self.is_recovering { SECOND } else { HASH_CHECK_INTERVAL };
         self.ctx.schedule.push_after(interval, Event::CorruptionCheck(id));
         if self.leader() == Some(id) {
-            // The damaged leader sends no snapshots. If other members need one, no entry can be
-            // committed, so another member must lead.
+            // Stop the damaged leader, so that another member takes over. It sends no snapshots,
+            // so no entry could be committed if its followers needed one.
             let node = self.nodes.get_mut(&id).expect("the leader has a node");
             node.stop(&mut self.ctx);
             self.ctx.schedule.push_after(15 * SECOND, Event::Boot(id));
         }
         if self.nodes.get(&id).is_some_and(|node| node.faults.is_damage_confirmed) {
-            return self.request_removal(id);
+            return self.request_member_removal(id);
         }
 
         self.compare_with_peer(id);
@@ -194,24 +195,25 @@ impl World {
         let peer_digest = state_digest(&peer.member.state_machine()).expect("the disk is healthy");
 
         // A member that cannot read its data reports an error, which also reveals the damage.
-        let is_detected = suspect_digest.is_err() || suspect_hash.ok() != Some(peer_hash);
+        let is_damage_detected = suspect_digest.is_err() || suspect_hash.ok() != Some(peer_hash);
         let has_same_digest = suspect_digest.ok() == Some(peer_digest);
         assert!(
-            has_same_digest || is_detected,
-            "{id} differs at {applied_index}, and comparing hashes does not show it: {} beside {}",
+            has_same_digest || is_damage_detected,
+            "{id} differs at {applied_index}, but its hash matches the peer's: {} versus {}",
             describe_non_kv_state(suspect),
             describe_non_kv_state(peer)
         );
 
-        // As upstream, hashes skip rows at or below the compaction revision that are not the
-        // newest version of their key.
-        let has_hidden_damage = !is_detected && !has_equal_history(suspect, peer);
-        // The overlay may mask the flipped row, which could then reappear after a restart.
-        let is_overlay_empty = suspect.member.state_machine().backend().pending_ops() == 0;
+        // Equal hashes do not rule out damage. As in etcd, the hash skips rows at or below the
+        // compaction revision that are not the newest version of their key.
+        let has_hidden_damage = !is_damage_detected && !has_equal_history(suspect, peer);
+        // An uncommitted change in memory may hide the damaged row, which could then reappear after
+        // a restart. The member therefore counts as undamaged only once all rows are committed.
+        let are_all_rows_committed = suspect.member.state_machine().backend().pending_ops() == 0;
 
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        if is_detected || has_hidden_damage && self.is_recovering {
-            let counter_name = if is_detected {
+        if is_damage_detected || has_hidden_damage && self.is_recovering {
+            let counter_name = if is_damage_detected {
                 "flipped bits found by comparing"
             } else {
                 "flipped bits no hash covers"
@@ -219,18 +221,18 @@ impl World {
             self.ctx.stats.increment(counter_name);
             self.ctx.log(|| format!("{id} is found to differ at {applied_index}"));
             node.faults.is_damage_confirmed = true;
-            return self.request_removal(id);
+            return self.request_member_removal(id);
         }
-        if has_hidden_damage || !is_overlay_empty {
+        if has_hidden_damage || !are_all_rows_committed {
             return;
         }
 
         self.ctx.stats.increment("flipped bits where nothing was");
-        node.clear_damage();
+        node.mark_db_undamaged();
     }
 
-    /// Adds members until there are three again.
-    fn request_replacement(&mut self, removed_id: MemberId) {
+    /// Requests a new member, and schedules a retry, if the cluster has fewer than three members.
+    fn request_replacement_member(&mut self, removed_id: MemberId) {
         let needs_member =
             self.newest_membership().is_some_and(|members| members.members().len() < 3);
         if !needs_member || self.is_recovering {
@@ -239,7 +241,7 @@ impl World {
         self.ctx.schedule.push_after(HASH_CHECK_INTERVAL, Event::CorruptionCheck(removed_id));
 
         let new_id = self.next_member_id();
-        let target = self.draw_node();
+        let target = self.pick_random_node();
         self.send_request(
             target,
             None,
@@ -253,7 +255,7 @@ impl World {
     }
 
     /// Sends a request to remove this member to one of its running peers.
-    fn request_removal(&mut self, id: MemberId) {
+    fn request_member_removal(&mut self, id: MemberId) {
         let is_member =
             self.newest_membership().is_some_and(|members| members.member(id).is_some());
         let mut peers = self.other_nodes(id);

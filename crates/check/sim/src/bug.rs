@@ -8,7 +8,11 @@ macro_rules! bugs {
         /// A bug that can be planted. `BUGS.md` lists how many seeds it takes to catch each one.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Bug {
-            $($(#[$doc])* $variant,)*
+            $(
+                #[doc = concat!("With this bug, ", $description, ".")]
+                $(#[$doc])*
+                $variant,
+            )*
         }
 
         impl Bug {
@@ -29,204 +33,290 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// Reproduces etcd issue #14370.
+    /// A crash can then lose an acknowledged write, as in etcd issue #14370.
     AckBeforeSync = "ack-before-sync",
-        "the log reports entries as durable, and lets their messages go, before it writes them";
-    /// Violates the Raft paper, 5.3.
+        "entries are reported as durable before they are written";
+
+    /// Entries and votes must be durable before the response is sent (Raft paper, 5.3).
     SendBeforePersist = "send-before-persist",
-        "appends are acknowledged and votes given before they are stored";
-    /// Reproduces etcd issue #13766, the subject of the etcd 3.5 postmortem.
+        "appends are acknowledged and votes granted before they are stored";
+
+    /// A crash then loses the entry's rows, as in etcd issue #13766 (the etcd 3.5 postmortem).
     IndexBeforeRows = "index-before-rows",
-        "the db commits the applied index ahead of the rows of that entry";
-    /// Violates the Raft thesis, 6.4.
-    ReadWithoutRound = "read-without-round",
-        "a leader answers linearizable reads without asking a quorum whether it still leads";
-    /// Reproduces etcd issue #20418.
+        "the applied index is committed before the entry's rows";
+
+    /// A quorum must confirm the leader before a linearizable read (Raft thesis, 6.4).
+    ReadWithoutQuorum = "read-without-round",
+        "a leader serves linearizable reads without confirming its leadership";
+
+    /// A leader whose process was paused then serves stale reads, as in etcd issue #20418.
     ReadAfterPause = "read-after-pause",
-        "a leader answers linearizable reads for an election timeout of its own ticks after it heard a quorum";
-    /// Violates the Raft thesis, 6.4 step 1.
+        "a leader serves linearizable reads for an election timeout after hearing from a quorum";
+
+    /// A leader's commit index may be stale until it commits in its own term (Raft thesis, 6.4 step
+    /// 1).
     ReadBeforeTermCommit = "read-before-term-commit",
-        "a new leader takes its commit index for a read before it has committed in its term";
-    /// Violates the Raft thesis, 6.4 step 4.
+        "a new leader serves reads before committing in its term";
+
+    /// A linearizable read must wait until its read index is applied (Raft thesis, 6.4 step 4).
     ReadUnapplied = "read-unapplied",
-        "a confirmed read is answered before its index is applied";
-    /// Reproduces etcd issues #15271 and #18089.
+        "a read is served before its index is applied";
+
+    /// The watcher silently misses events, as in etcd issues #15271 and #18089.
     WatchLostAtCompaction = "watch-lost-at-compaction",
-        "a watcher that lags behind a compaction goes on behind it instead of being cancelled";
-    /// Reproduces etcd issue #17529.
+        "a watcher overtaken by a compaction continues instead of being canceled";
+
+    /// Watchers silently miss events, as in etcd issue #17529.
     WatchLostAtInstall = "watch-lost-at-install",
-        "watchers are not told of the revisions that an installed snapshot brought";
+        "watchers miss the revisions of an installed snapshot";
+
     /// Similar to etcd issue #17780: a revision is split between two responses.
     WatchLostWhenFull = "watch-lost-when-full",
-        "events for a full outbox are dropped";
-    /// See docs/design/watches.md.
+        "events are dropped when an outbox is full";
+
+    /// A watch stream must resume once memory is available (docs/design/watches.md).
     WatchNeverResumed = "watch-never-resumed",
-        "a stream that has waited for the memory of a response gets no further events";
-    /// Follows the Raft thesis, 4.1, whereas etcd waits until the change is applied.
+        "a stream that waited for memory receives no more events";
+
+    /// The Raft thesis (4.1) does this, but etcd waits until the change is applied.
     ConfAtAppend = "conf-at-append",
-        "a configuration change takes effect when it is appended";
+        "a configuration change takes effect when appended";
+
     /// Has no upstream counterpart, because etcd exits when its disk is full.
     AckOnFullDisk = "ack-without-room",
-        "what found no room on the disk counts as durable";
-    /// Violates the Raft paper, figure 2.
+        "a write that failed on a full disk counts as durable";
+
+    /// A vote must survive a restart (Raft paper, figure 2).
     VoteForgotten = "vote-forgotten",
-        "a member forgets at a restart for whom it voted";
-    /// Violates the Raft paper, figure 2.
+        "a restarted member forgets its vote";
+
+    /// Every new term and vote must be persisted (Raft paper, figure 2).
     TermForgotten = "term-forgotten",
-        "terms and votes without entries are not written";
-    /// See "Protocol-Aware Recovery for Consensus-Based Storage" (FAST '18).
+        "terms and votes are written only with entries";
+
+    /// A member must not vote until it has recovered its lost entries ("Protocol-Aware Recovery for
+    /// Consensus-Based Storage", FAST '18).
     PromisesForgotten = "promises-forgotten",
-        "a member that has lost the end of its log goes on as if it had promised nothing more";
-    /// Violates the Raft paper, 5.4.2, figure 8.
+        "a member that lost the end of its log ignores what it had acknowledged";
+
+    /// Only entries of the current term may be committed by counting replicas (Raft paper, 5.4.2,
+    /// figure 8).
     CommitOfOldTerm = "commit-of-old-term",
-        "entries of an older term are committed by counting";
-    /// Violates the Raft thesis, 4.2.1.
+        "entries of an older term are committed by counting replicas";
+
+    /// Only voters count toward a quorum (Raft thesis, 4.2.1).
     LearnerCounts = "learner-counts",
-        "what a learner has counts towards a quorum";
+        "a learner counts toward the quorum";
+
     /// Breaks the Raft paper's rule that a commit requires a majority.
-    HalfIsEnough = "half-is-enough",
-        "one less than a quorum commits";
+    CommitWithoutMajority = "half-is-enough",
+        "one member fewer than a quorum can commit";
+
     /// Similar to etcd issue #14571: rows are stored without the index of their entry.
     AppliedTwice = "applied-twice",
-        "the applied index in the db lags behind its rows, so that a restart applies entries again";
-    /// Reproduces etcd issue #20426.
+        "the stored applied index lags, so a restart reapplies entries";
+
+    /// The receiver of the snapshot then lacks committed writes. Related to etcd issue #20426.
     SnapshotAhead = "snapshot-ahead",
-        "a snapshot names the applied index while its db copy lacks what is not committed";
-    /// Violates disk.md 3.
+        "a snapshot's index is ahead of its database";
+
+    /// etcd needs the `.snap` file of the snapshot from which its WAL continues (disk.md 3).
     RecordBeforeSnap = "record-before-snap",
-        "the log's snapshot record is sometimes written without the .snap file";
-    /// Violates disk.md 3.
+        "a snapshot record is written without its .snap file";
+
+    /// The WAL must record a snapshot before the database is replaced (disk.md 3).
     RenameBeforeRecord = "rename-before-record",
-        "a received db takes its place before the log knows of the snapshot";
-    /// Violates an invariant in docs/design/online-defragmentation.md.
+        "a received database is installed before the log records the snapshot";
+
+    /// The file must contain every page that its meta page refers to
+    /// (docs/design/online-defragmentation.md).
     TruncateBeforeCommit = "cut-before-meta",
-        "a db that is made smaller is cut before a commit says that it ends there";
+        "the database is truncated before its new size is committed";
+
     /// Reproduces a bug that the simulator found in Mainstay's runtime.
     StateWithEntries = "state-with-entries",
-        "the commit index that makes a received snapshot count is written together with the entries behind it";
-    /// Violates invariant 4 of the design.
+        "the commit index that validates a received snapshot is written together with later \
+         entries";
+
+    /// A power failure can then destroy a snapshot that the member has acknowledged.
     UnsyncedReceive = "unsynced-receive",
-        "a received db is not synced before raft hears of it";
-    /// See disk.md 2.5 for how etcd reads the WAL.
-    TailCut = "tail-cut",
-        "the last entry of the log is cut off at a restart";
-    /// Reproduces etcd issue #15247.
+        "a received database is not synced before Raft learns of it";
+
+    /// Startup must keep every complete WAL record (disk.md 2.5).
+    LastEntryDropped = "tail-cut",
+        "a restart drops the last log entry";
+
+    /// Leases that the new leader has renewed are then revoked, as in etcd issue #15247.
     RevokeByDeposed = "revoke-by-deposed",
-        "what a deposed leader took for expired is revoked through its successor";
-    /// Reproduces etcd issue #15247.
+        "a deposed leader revokes leases through its successor";
+
+    /// The new leader never learns of such a renewal. Related to etcd issue #15247.
     RenewByDeposed = "renew-by-deposed",
-        "a leader renews leases without asking a quorum whether it still leads";
-    /// Violates semantics.md 7.
+        "a leader renews leases without confirming its leadership";
+
+    /// A newly elected leader must restart the countdown of every lease (semantics.md 7).
     LeaseNotExtended = "lease-not-extended",
-        "a leader goes on with the countdown of leases from its earlier term";
+        "a leader resumes the lease countdown of its earlier term";
+
     /// Violates semantics.md 7: leases must not depend on the wall clock.
     LeasesUseWallClock = "leases-by-the-day",
-        "a leader counts leases by the time of day, which jumps";
+        "leases are timed by the wall clock, which can jump";
+
     /// A lost request may be executed once or not at all, never twice.
     ProposedTwice = "proposed-twice",
-        "a proposal that waits for a leader is proposed again under the same id";
-    /// Breaks promise 1 of ARCHITECTURE.md.
+        "a proposal waiting for a leader is proposed twice";
+
+    /// A quorum must sync a write before it is acknowledged (ARCHITECTURE.md, promise 1).
     RespondBeforeSync = "answer-before-sync",
-        "a write is answered when the log has written it, without a sync";
-    /// Violates an invariant in docs/design/rounds.md.
-    LostHandOver = "lost-hand-over",
-        "the log thread is not told when the next round is due";
-    /// Violates an invariant in docs/design/rounds.md.
+        "a write is acknowledged before the log is synced";
+
+    /// Some thread must wake up to replicate deferred proposals (docs/design/rounds.md).
+    ReplicationTimerLost = "lost-hand-over",
+        "the log thread is not told when the next replication round is due";
+
+    /// A deferred proposal must survive a change of leader (docs/design/rounds.md).
     DeferredProposalLost = "kept-forgotten",
-        "a deposed leader drops a proposal that it kept for the next round";
-    /// Violates an invariant in docs/design/rounds.md.
+        "a deposed leader drops a proposal deferred to the next replication round";
+
+    /// A deferred proposal must be passed to Raft only once (docs/design/rounds.md).
     DeferredProposalDuplicated = "kept-proposed-twice",
-        "a deposed leader forwards a kept proposal twice";
-    /// See docs/design/full-disk.md.
+        "a deposed leader forwards a deferred proposal twice";
+
+    /// Any leader must disarm the alarm once the disks have space again (docs/design/full-disk.md).
     DiskAlarmStays = "disk-alarm-stays",
-        "only a leader whose disk was full since its start disarms the alarm for full disks";
-    /// See docs/design/departures.md on applying concurrently with Raft.
+        "only a leader whose own disk was full disarms the full-disk alarm";
+
+    /// A snapshot supersedes the configuration changes that it covers (docs/design/departures.md).
     ChangeOverSnapshot = "change-over-snapshot",
-        "raft applies an old configuration change on top of the configuration of a newer snapshot";
-    /// See docs/design/departures.md on reads without ReadIndex.
+        "an old configuration change is applied over a newer snapshot";
+
+    /// Only a single voter without learners may skip ReadIndex (docs/design/departures.md).
     ReadIgnoresLearner = "read-beside-learner",
-        "a lone voter reads from its view although it has a learner, which may be ahead";
-    /// See docs/design/departures.md on deferred database commits.
+        "a single voter reads locally although its learner may be ahead";
+
+    /// A restart must not undo an applied configuration change (docs/design/departures.md).
     ChangeCommitUnsynced = "change-commit-unsynced",
-        "a configuration change takes effect before its commit is on the disk";
-    /// See docs/design/departures.md on lease renewals.
+        "a configuration change takes effect before its commit is on disk";
+
+    /// A slow applier must not make a renewed lease expire (docs/design/departures.md).
     RenewAfterApplied = "renew-after-applied",
-        "a renewal waits for the leader's applier, while the countdown runs on";
-    /// See docs/design/departures.md on lease renewals.
+        "a lease counts down while its renewal waits for the applier";
+
+    /// A slow applier must not delay an authorized lease renewal (docs/design/departures.md).
     CheckRenewalAfterApplied = "check-renewal-after-applied",
-        "the permission for a renewal waits for the applier, while the countdown runs on";
-    /// Violates semantics.md 7.7.
+        "a lease counts down while its renewal's permission check waits for the applier";
+
+    /// A leader must catch up before it reports that a lease does not exist (semantics.md 7.7).
     UnknownLeaseGone = "unknown-lease-gone",
-        "a leader whose applier lags says that a lease which was just granted does not exist";
-    /// See docs/design/lease-checkpoints.md.
+        "a lagging leader reports a newly granted lease as missing";
+
+    /// A renewal must also clear a lease checkpoint that is not applied yet
+    /// (docs/design/lease-checkpoints.md).
     LateCheckpoint = "late-checkpoint",
-        "a lease is renewed while its checkpoint is on its way, and the next leader counts from that";
-    /// See docs/design/back-pressure.md.
+        "the next leader uses a lease checkpoint that predates a renewal";
+
+    /// The rows that wait for a database commit must stay within their limit
+    /// (docs/design/back-pressure.md).
     OverlayUnbounded = "overlay-unbounded",
         "the applier never waits for the committer";
-    /// See docs/design/back-pressure.md.
+
+    /// The entries that wait for the applier must stay within their limit
+    /// (docs/design/back-pressure.md).
     BacklogUnbounded = "backlog-unbounded",
-        "a follower takes entries however many wait for its applier";
-    /// See docs/design/back-pressure.md.
+        "a follower accepts unlimited unapplied entries";
+
+    /// Repeated commands must be merged to bound the applier's queue
+    /// (docs/design/back-pressure.md).
     ApplyQueueFlooded = "apply-queue-flooded",
-        "orders to publish the view pile up in the queue of a stalled applier";
-    /// See docs/design/watches.md.
+        "requests to publish the view accumulate at a stalled applier";
+
+    /// Repeating a watch progress request must not postpone the response (docs/design/watches.md).
     ProgressStarved = "progress-starved",
-        "each progress request replaces the one before, which waits for a watch thread that lags";
-    /// See docs/design/index-checkpoint.md.
+        "each progress request replaces the one still waiting";
+
+    /// A checkpoint of the key index must match the rows in the database
+    /// (docs/design/index-checkpoint.md).
     IndexDuringCompaction = "index-during-compaction",
-        "a checkpoint of the key index is taken while a compaction has rows left to delete";
-    /// See docs/design/departures.md on chunked responses.
+        "the key index is checkpointed during a compaction";
+
+    /// All chunks of a range response must come from one revision (docs/design/departures.md).
     ListMixesRevisions = "pieces-of-two-revisions",
-        "a list that a compaction has passed continues at the newest revision";
-    /// See docs/design/departures.md on lease renewals.
+        "a list overtaken by a compaction continues at the newest revision";
+
+    /// A renewal must extend its lease as soon as it reaches the leader
+    /// (docs/design/departures.md).
     RenewAfterQuorum = "renew-after-quorum",
-        "a lease is extended only after a quorum has confirmed the leader, while the countdown runs on";
-    /// See docs/design/departures.md on lease renewals.
+        "a lease counts down while its renewal waits for a quorum";
+
+    /// Leases must not count down until clients are able to renew them (docs/design/departures.md).
     CountdownDuringStart = "countdown-during-start",
-        "leases count down on a leader that does not accept clients yet";
-    /// See docs/design/departures.md on proposals that wait for a leader.
+        "leases count down before the leader accepts clients";
+
+    /// A proposal that has no leader yet must be dropped when its caller gives up
+    /// (docs/design/departures.md).
     AbandonedWithoutLeader = "abandoned-without-leader",
-        "a proposal that waits for a leader outlives its caller";
-    /// See docs/design/snapshots.md.
+        "a proposal waiting for a leader outlives its caller";
+
+    /// A follower must not answer heartbeats while it has an unsaved snapshot
+    /// (docs/design/snapshots.md).
     SnapshotsRepeated = "snapshots-repeated",
-        "a follower whose log hangs answers heartbeats, and gets one snapshot after another";
-    /// Violates disk.md 2.5.
+        "a follower whose log hangs is sent snapshots repeatedly";
+
+    /// Snapshot records must be in order, because etcd starts from the last one (disk.md 2.5).
     LateSnapshotRecord = "late-snapshot-record",
-        "a committer that lags records its snapshot behind a newer one of the leader";
-    /// See docs/design/elections.md.
+        "a lagging committer records its snapshot after a newer one";
+
+    /// An election must succeed even if syncs outlast the election timeout
+    /// (docs/design/elections.md).
     ImpatientCandidate = "impatient-candidate",
-        "a candidate campaigns again before voters with slow disks have answered";
-    /// See docs/design/departures.md on applying concurrently with Raft.
+        "a candidate campaigns again before slow voters respond";
+
+    /// A new permission must not give access to a view from before the grant
+    /// (docs/design/departures.md).
     UsersBeforeView = "users-before-view",
-        "a change of users is published before the view of the entries in front of it";
-    /// See docs/design/departures.md on applying concurrently with Raft.
+        "a user change is published before the preceding entries";
+
+    /// A change that would leave the cluster without voters must be rejected
+    /// (docs/design/departures.md).
     LastVoterRemoved = "last-voter-removed",
-        "the removal of the last voter reaches raft";
-    /// See docs/design/mixed-clusters.md.
+        "the removal of the last voter reaches Raft";
+
+    /// In a 3.5 cluster, the membership must come from the WAL and `.snap` files
+    /// (docs/design/mixed-clusters.md).
     MembersFromRows = "members-from-rows",
-        "a start believes the rows of members that etcd 3.5 has left outdated";
-    /// See docs/design/restore.md.
+        "startup trusts outdated member rows left by etcd 3.5";
+
+    /// Startup must correct a `confState` row that lists the old cluster's members
+    /// (docs/design/restore.md).
     ConfStateOutdated = "conf-state-outdated",
-        "a start keeps the row confState of the cluster before a restore";
-    /// See docs/design/back-pressure.md.
+        "startup keeps the confState row from before a restore";
+
+    /// The committer must be woken whenever rows wait for a commit (docs/design/back-pressure.md).
     CorrectionsUncommitted = "corrections-uncommitted",
-        "the committer is not told of the rows that a start has corrected";
-    /// See docs/design/elections.md.
+        "the committer is not told about rows corrected at startup";
+
+    /// Candidates must spread out their retries after a split vote (docs/design/elections.md).
     SplitVotesRepeated = "split-votes-repeated",
-        "candidates with slow disks retry an election within ticks of each other";
-    /// See docs/design/departures.md on deferred database commits.
+        "candidates with slow disks retry almost simultaneously";
+
+    /// The commit index must be synced soon after writes stop (docs/design/departures.md).
     LastCommitUnsynced = "last-commit-unsynced",
-        "the commit of the last write reaches the disk only with the db or with the next write";
-    /// See docs/design/departures.md on slow followers.
+        "the last write's commit index reaches disk only with the database or the next write";
+
+    /// A slow follower must receive the same entries as the other members
+    /// (docs/design/departures.md).
     LogReadWithoutData = "log-read-without-data",
-        "entries that a follower gets from the log files have lost their data";
-    /// See docs/design/repair.md.
+        "entries read from log files for a follower lose their data";
+
+    /// A member must stop if its committed entries differ from the leader's
+    /// (docs/design/repair.md).
     DivergenceIgnored = "divergence-ignored",
         "a member keeps running although the leader contradicts its committed entries";
-    /// See docs/design/repair.md.
+
+    /// Heartbeats must let a member detect divergence before a snapshot arrives
+    /// (docs/design/repair.md).
     DivergenceOverwritten = "divergence-overwritten",
-        "heartbeats lack the start of the term, so a snapshot overwrites a member that has diverged";
+        "a snapshot overwrites a member that has diverged";
 }
 
 impl Bug {

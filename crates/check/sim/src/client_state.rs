@@ -3,8 +3,8 @@
 use mainstay_types::MemberId;
 use mainstay_watch::WatchStreamId;
 
-use crate::checkers::progress::ProgressChecker;
 use crate::checkers::watch::WatchChecker;
+use crate::checkers::watch_progress::WatchProgressChecker;
 use crate::ops::OpId;
 
 /// A client that watches a key range.
@@ -14,7 +14,7 @@ pub(crate) struct Watcher {
     pub(crate) connection: Option<WatchConnection>,
     /// Present for a watcher of a key that no client writes. That watcher requests progress all the
     /// time, as Kubernetes does while a consistent read waits for its cache.
-    pub(crate) progress: Option<ProgressChecker>,
+    pub(crate) progress: Option<WatchProgressChecker>,
 }
 
 /// Identifies a watch stream and the member process that serves it.

@@ -5,9 +5,11 @@ use mainstay_env::Rng as _;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use mainstay_types::MemberId;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::request_op::Request as Action;
+use pb::request_op::Request as TxnOp;
 
-use crate::checkers::linear::{RegisterCall, RegisterOperation, Verdict, check_linearizable};
+use crate::checkers::linearizability::{
+    LinearizabilityVerdict, RegisterCall, RegisterOperation, check_linearizable,
+};
 use crate::node::NodeEvent;
 use crate::ops::{ClientReply, ClientRequest, OpId, Operation, PendingOperation};
 use crate::plan::{MS, SECOND, Time};
@@ -55,15 +57,15 @@ impl World {
         }
 
         if self.ctx.rng.one_in(6) {
-            self.clients.connected_to[client] = self.draw_node();
+            self.clients.connected_to[client] = self.pick_random_node();
         }
-        let operation = self.draw_operation();
+        let operation = self.random_operation();
         let node = self.clients.connected_to[client];
         self.send_request(node, Some(client), operation);
     }
 
     /// Returns a random node whose member has not been removed.
-    pub(crate) fn draw_node(&mut self) -> MemberId {
+    pub(crate) fn pick_random_node(&mut self) -> MemberId {
         let candidates: Vec<MemberId> = self
             .nodes
             .iter()
@@ -116,9 +118,9 @@ impl World {
     }
 
     /// Sends a burst of up to 120 concurrent puts.
-    pub(crate) fn send_puts(&mut self, node: MemberId) {
+    pub(crate) fn send_put_burst(&mut self, node: MemberId) {
         for _ in 0..self.ctx.rng.below(120) {
-            let put = self.draw_put(false);
+            let put = self.random_put(false);
             self.send_request(node, None, put);
         }
     }
@@ -167,7 +169,7 @@ impl World {
         self.record_completion(&op, None);
 
         if let Some(client) = op.client {
-            self.clients.connected_to[client] = self.draw_node();
+            self.clients.connected_to[client] = self.pick_random_node();
         }
         self.schedule_next_request(&op, true);
     }
@@ -175,9 +177,9 @@ impl World {
     fn schedule_next_request(&mut self, op: &PendingOperation, has_failed: bool) {
         let Some(client) = op.client else { return };
         let max_delay = if has_failed { SECOND } else { self.ctx.plan.client_pause_max };
-        let delay = self.ctx.jitter(max_delay);
+        let delay = self.ctx.random_delay(max_delay);
         if has_failed {
-            self.clients.connected_to[client] = self.draw_node();
+            self.clients.connected_to[client] = self.pick_random_node();
         }
         self.ctx.schedule.push_after(delay, Event::Client(client));
     }
@@ -198,56 +200,64 @@ impl World {
     }
 
     /// Checks that each register's history is linearizable. Called at the end of the run.
-    pub(crate) fn check_registers(&mut self) {
+    pub(crate) fn check_registers_linearizable(&mut self) {
         let histories = std::mem::take(&mut self.clients.register_histories);
         for (register, calls) in histories.into_iter().enumerate() {
             match check_linearizable(calls, SEARCH_STEPS_MAX) {
-                Verdict::Linearizable => self.ctx.stats.increment("registers judged"),
-                Verdict::StepLimit => self.ctx.stats.increment("registers too tangled"),
-                Verdict::Violation => panic!("register {register} is not linearizable"),
+                LinearizabilityVerdict::Linearizable => {
+                    self.ctx.stats.increment("registers judged")
+                }
+                LinearizabilityVerdict::StepLimit => {
+                    self.ctx.stats.increment("registers too tangled")
+                }
+                LinearizabilityVerdict::Violation => {
+                    panic!("register {register} is not linearizable")
+                }
             }
         }
     }
 
-    fn draw_operation(&mut self) -> Operation {
+    fn random_operation(&mut self) -> Operation {
         if self.ctx.rng.one_in(4) {
-            return self.draw_register_operation();
+            return self.random_register_operation();
         }
         match self.ctx.rng.below(100) {
-            0..28 => self.draw_put(false),
-            28..36 => self.draw_put(true),
+            0..28 => self.random_put(false),
+            28..36 => self.random_put(true),
             36..46 => {
-                let request = self.draw_delete();
+                let request = self.random_delete_request();
                 propose(pb::InternalRaftRequest {
                     delete_range: Some(request),
                     ..Default::default()
                 })
             }
-            46..62 => self.draw_txn(),
-            62..76 => Operation::Range { request: self.draw_range(), serializable: false },
-            76..83 => Operation::Range { request: self.draw_range(), serializable: true },
-            83..86 => self.draw_compaction(),
-            86..90 => self.draw_grant(),
-            _ => self.draw_lease_operation(),
+            46..62 => self.random_txn(),
+            62..76 => {
+                Operation::Range { request: self.random_range_request(), serializable: false }
+            }
+            76..83 => Operation::Range { request: self.random_range_request(), serializable: true },
+            83..86 => self.random_compaction(),
+            86..90 => self.random_lease_grant(),
+            _ => self.random_lease_operation(),
         }
     }
 
-    fn draw_key(&mut self) -> Bytes {
+    fn random_key(&mut self) -> Bytes {
         let suffix = self.ctx.rng.below(self.ctx.plan.key_count);
         Bytes::from(format!("k{suffix:02}"))
     }
 
-    fn draw_value(&mut self) -> Bytes {
+    fn random_value(&mut self) -> Bytes {
         let suffix = self.ctx.rng.below(1 << 20);
         Bytes::from(format!("v{suffix}"))
     }
 
-    fn draw_put_request(&mut self, has_lease: bool) -> pb::PutRequest {
-        let lease = if has_lease { self.draw_lease() } else { 0 };
+    fn random_put_request(&mut self, has_lease: bool) -> pb::PutRequest {
+        let lease = if has_lease { self.pick_recent_lease() } else { 0 };
         let prev_kv = self.ctx.rng.one_in(3);
         pb::PutRequest {
-            key: self.draw_key(),
-            value: self.draw_value(),
+            key: self.random_key(),
+            value: self.random_value(),
             lease,
             prev_kv,
             ..Default::default()
@@ -255,33 +265,33 @@ impl World {
     }
 
     /// Returns one of the four most recently granted leases, or 0 if there is none.
-    fn draw_lease(&mut self) -> i64 {
+    fn pick_recent_lease(&mut self) -> i64 {
         match self.clients.leases.len() {
             0 => 0,
             count => {
-                let age = self.ctx.rng.below(count.min(4) as u64) as usize;
-                self.clients.leases[count - 1 - age]
+                let offset_from_newest = self.ctx.rng.below(count.min(4) as u64) as usize;
+                self.clients.leases[count - 1 - offset_from_newest]
             }
         }
     }
 
-    pub(crate) fn draw_put(&mut self, has_lease: bool) -> Operation {
-        let put = Some(self.draw_put_request(has_lease));
+    pub(crate) fn random_put(&mut self, has_lease: bool) -> Operation {
+        let put = Some(self.random_put_request(has_lease));
         propose(pb::InternalRaftRequest { put, ..Default::default() })
     }
 
-    fn draw_delete(&mut self) -> pb::DeleteRangeRequest {
-        let key = self.draw_key();
+    fn random_delete_request(&mut self) -> pb::DeleteRangeRequest {
+        let key = self.random_key();
         let is_range = self.ctx.rng.one_in(4);
         let range_end = if is_range { Bytes::from_static(b"k10") } else { Bytes::new() };
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.ctx.rng.one_in(2) }
     }
 
-    fn draw_range(&mut self) -> pb::RangeRequest {
+    fn random_range_request(&mut self) -> pb::RangeRequest {
         let newest_revision = self.ctx.checkers.max_seen_revision;
         let (key, range_end) = match self.ctx.rng.below(3) {
-            0 => (self.draw_key(), Bytes::new()),
-            1 => (self.draw_key(), Bytes::from_static(b"\0")),
+            0 => (self.random_key(), Bytes::new()),
+            1 => (self.random_key(), Bytes::from_static(b"\0")),
             _ => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
         };
 
@@ -295,8 +305,8 @@ impl World {
         pb::RangeRequest { key, range_end, limit, revision, ..Default::default() }
     }
 
-    fn draw_txn(&mut self) -> Operation {
-        let key = self.draw_key();
+    fn random_txn(&mut self) -> Operation {
+        let key = self.random_key();
         let newest_revision = self.ctx.checkers.max_seen_revision;
         let (target, operand) = match self.ctx.rng.below(3) {
             0 => (CompareTarget::Version, TargetUnion::Version(self.ctx.rng.below(3) as i64)),
@@ -313,52 +323,52 @@ impl World {
             ..Default::default()
         };
 
-        let success = self.draw_txn_branch();
-        let failure = self.draw_txn_branch();
+        let success = self.random_txn_branch();
+        let failure = self.random_txn_branch();
         let txn = Some(pb::TxnRequest { compare: vec![compare], success, failure });
         propose(pb::InternalRaftRequest { txn, ..Default::default() })
     }
 
-    /// Draws the operations of one branch. They write distinct keys, because a transaction may
-    /// change each key only once.
-    fn draw_txn_branch(&mut self) -> Vec<pb::RequestOp> {
+    /// Generates random operations for one branch of a transaction. They write distinct keys,
+    /// because a transaction may change each key only once.
+    fn random_txn_branch(&mut self) -> Vec<pb::RequestOp> {
         let first_key_index = self.ctx.rng.below(self.ctx.plan.key_count);
-        let mut actions = Vec::new();
+        let mut txn_ops = Vec::new();
         for i in 0..self.ctx.rng.below(3) {
             let key =
                 Bytes::from(format!("k{:02}", (first_key_index + i) % self.ctx.plan.key_count));
-            if actions.len() as u64 >= self.ctx.plan.key_count {
+            if txn_ops.len() as u64 >= self.ctx.plan.key_count {
                 break;
             }
-            actions.push(match self.ctx.rng.below(3) {
+            txn_ops.push(match self.ctx.rng.below(3) {
                 0 => {
-                    Action::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+                    TxnOp::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
                 }
-                _ => Action::RequestPut(pb::PutRequest { key, ..self.draw_put_request(i == 1) }),
+                _ => TxnOp::RequestPut(pb::PutRequest { key, ..self.random_put_request(i == 1) }),
             });
         }
 
         if self.ctx.rng.one_in(2) {
-            actions.push(Action::RequestRange(pb::RangeRequest {
-                key: self.draw_key(),
+            txn_ops.push(TxnOp::RequestRange(pb::RangeRequest {
+                key: self.random_key(),
                 ..Default::default()
             }));
         }
-        actions.into_iter().map(|action| pb::RequestOp { request: Some(action) }).collect()
+        txn_ops.into_iter().map(|txn_op| pb::RequestOp { request: Some(txn_op) }).collect()
     }
 
-    fn draw_compaction(&mut self) -> Operation {
+    fn random_compaction(&mut self) -> Operation {
         let newest_revision = self.ctx.checkers.max_seen_revision.max(2);
         let revision = newest_revision - self.ctx.rng.below(newest_revision as u64 / 3 + 1) as i64;
         let compaction = Some(pb::CompactionRequest { revision, physical: false });
         propose(pb::InternalRaftRequest { compaction, ..Default::default() })
     }
 
-    pub(crate) fn draw_grant(&mut self) -> Operation {
+    pub(crate) fn random_lease_grant(&mut self) -> Operation {
         // Grant no leases until auth is set up. A revocation proposed before auth is enabled
         // would be rejected afterwards, which the model does not predict.
         if !self.continue_auth_setup() {
-            return self.draw_put(false);
+            return self.random_put(false);
         }
 
         self.clients.last_lease_id += 1;
@@ -367,9 +377,9 @@ impl World {
         propose(pb::InternalRaftRequest { lease_grant, ..Default::default() })
     }
 
-    fn draw_lease_operation(&mut self) -> Operation {
-        match self.draw_lease() {
-            0 => self.draw_grant(),
+    fn random_lease_operation(&mut self) -> Operation {
+        match self.pick_recent_lease() {
+            0 => self.random_lease_grant(),
             id if self.ctx.rng.one_in(10) => {
                 let lease_revoke = Some(pb::LeaseRevokeRequest { id });
                 propose(pb::InternalRaftRequest { lease_revoke, ..Default::default() })
@@ -378,7 +388,7 @@ impl World {
         }
     }
 
-    fn draw_register_operation(&mut self) -> Operation {
+    fn random_register_operation(&mut self) -> Operation {
         let key = Bytes::from(format!("r{}", self.ctx.rng.below(REGISTER_COUNT)));
         match self.ctx.rng.below(8) {
             0..3 => propose(pb::InternalRaftRequest {

@@ -1,4 +1,4 @@
-//! State that all parts of a run share: time, random numbers, network, checkers and statistics.
+//! State shared by the whole simulation: time, random numbers, network, checkers and statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use crate::bug::Bug;
 use crate::checkers::Checkers;
-use crate::net::Net;
+use crate::net::SimNetwork;
 use crate::node::{ExitReason, NodeEvent};
 use crate::ops::{ClientReply, OpId};
 use crate::plan::{MS, RunPlan, Time};
-use crate::prepared_replies::PreparedReplies;
 use crate::schedule::{Event, Schedule};
 use crate::stats::SimStats;
+use crate::term_report_transport::TermReportTransport;
 
 /// The state of a run that is passed to every event handler.
 pub(crate) struct SimContext {
@@ -26,7 +26,7 @@ pub(crate) struct SimContext {
     pub(crate) rng: SimRng,
     pub(crate) plan: RunPlan,
     pub(crate) bug: Option<Bug>,
-    pub(crate) net: Net,
+    pub(crate) net: SimNetwork,
     pub(crate) checkers: Checkers,
     pub(crate) stats: SimStats,
     /// New members whose machines must be started.
@@ -35,16 +35,16 @@ pub(crate) struct SimContext {
     pub(crate) new_leaders: Vec<MemberId>,
     /// Members that exited during the current event, with the reason.
     pub(crate) exited_nodes: Vec<(MemberId, ExitReason)>,
-    /// The peers' replies for a member that is starting up after losing the end of its log.
-    pub(crate) term_reports: Arc<PreparedReplies>,
+    /// The terms that peers report to a member that starts after losing the end of its log.
+    pub(crate) term_reports: Arc<TermReportTransport>,
     /// The features that each running member advertises to its peers.
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are still being injected.
     pub(crate) are_faults_enabled: bool,
     /// Whether old data directories may have been restored. This disables the checkers that assume
     /// a single history (see `old_directory`).
-    pub(crate) may_fork: bool,
-    /// Minimum duration of every WAL sync. Nonzero only during the slow election.
+    pub(crate) may_history_fork: bool,
+    /// Minimum duration of every WAL sync. Nonzero only in the scenario of `begin_slow_election`.
     pub(crate) sync_time_min: Time,
     /// Whether events are logged.
     pub(crate) trace: bool,
@@ -58,7 +58,7 @@ impl SimContext {
             rng,
             plan,
             bug,
-            net: Net::default(),
+            net: SimNetwork::default(),
             checkers: Checkers::default(),
             stats: SimStats::default(),
             new_members: Vec::new(),
@@ -67,7 +67,7 @@ impl SimContext {
             term_reports: Arc::default(),
             features: Arc::default(),
             are_faults_enabled: true,
-            may_fork: false,
+            may_history_fork: false,
             sync_time_min: 0,
             trace,
             last_id: 0,
@@ -89,7 +89,7 @@ impl SimContext {
     }
 
     /// Returns a random time between half of `max_time` and `max_time`.
-    pub(crate) fn jitter(&mut self, max_time: Time) -> Time {
+    pub(crate) fn random_delay(&mut self, max_time: Time) -> Time {
         max_time / 2 + self.rng.below(max_time / 2 + 1)
     }
 

@@ -5,7 +5,7 @@ use mainstay_env_sim::FailingCall;
 use mainstay_member_runtime::simulation::PartName;
 use mainstay_types::MemberId;
 
-use crate::node::{ExitReason, FlippedBit, Node, NodeEvent, RATE_ERROR_MAX};
+use crate::node::{DRIFT_PPM_MAX, ExitReason, FlippedBit, Node, NodeEvent};
 use crate::ops::Operation;
 use crate::plan::{Fault, MS, SECOND, pick};
 use crate::schedule::{ANY_INCARNATION, Event};
@@ -27,13 +27,13 @@ impl World {
             return;
         }
 
-        let delay = self.ctx.jitter(2 * self.ctx.plan.fault_interval);
+        let delay = self.ctx.random_delay(2 * self.ctx.plan.fault_interval);
         self.ctx.schedule.push_after(delay, Event::Fault);
         if self.figure8.is_some() || self.ctx.plan.faults.is_empty() {
             return;
         }
 
-        let victim = self.draw_victim();
+        let victim = self.pick_fault_target();
         match pick(&mut self.ctx.rng, &self.ctx.plan.faults) {
             Fault::Kill => self.kill(victim, false),
             Fault::PowerOff => self.kill(victim, true),
@@ -45,7 +45,7 @@ impl World {
             Fault::Split => self.split_network(),
             Fault::SlowLinks => self.slow_down_links(victim),
             Fault::SlowDisk => self.slow_down_disk(victim),
-            Fault::FailSync => self.fail_sync(victim),
+            Fault::FailSync => self.inject_sync_failure(victim),
             Fault::FillDisk => self.fill_disks(&[victim]),
             Fault::FillAllDisks => self.fill_all_disks(),
             Fault::FlipBit if self.should_damage_log_end() => self.damage_log_end(victim),
@@ -62,7 +62,7 @@ impl World {
     /// Stalls threads of a random member, and schedules the next stall.
     pub(crate) fn inject_stall(&mut self) {
         if !self.is_recovering {
-            let delay = self.ctx.jitter(2 * self.ctx.plan.stall_interval);
+            let delay = self.ctx.random_delay(2 * self.ctx.plan.stall_interval);
             self.ctx.schedule.push_after(delay, Event::Stall);
             self.stall_any_member();
         }
@@ -70,17 +70,17 @@ impl World {
 
     /// Stalls one or more threads of a random member, each for a random duration.
     pub(crate) fn stall_any_member(&mut self) {
-        let victim = self.draw_victim();
-        while !self.ctx.plan.stalling_parts.is_empty() {
-            let part = pick(&mut self.ctx.rng, &self.ctx.plan.stalling_parts);
+        let victim = self.pick_fault_target();
+        while !self.ctx.plan.stallable_threads.is_empty() {
+            let part = pick(&mut self.ctx.rng, &self.ctx.plan.stallable_threads);
             let max_duration = self.ctx.plan.stall_max / pick(&mut self.ctx.rng, &[1, 1, 5, 100]);
             let duration = MS + self.ctx.rng.below(max_duration);
-            let is_slow = self.ctx.rng.one_in(4);
+            let only_slows_down = self.ctx.rng.one_in(4);
             self.ctx.schedule_on_node(
                 0,
                 victim,
                 ANY_INCARNATION,
-                NodeEvent::Stall { part, duration, is_slow },
+                NodeEvent::Stall { part, duration, is_slow: only_slows_down },
             );
             if !self.ctx.rng.one_in(3) {
                 return;
@@ -89,10 +89,10 @@ impl World {
     }
 
     /// Returns the leader half of the time, and otherwise a random node.
-    fn draw_victim(&mut self) -> MemberId {
+    fn pick_fault_target(&mut self) -> MemberId {
         match self.leader() {
             Some(leader) if self.ctx.rng.one_in(2) => leader,
-            _ => self.draw_node(),
+            _ => self.pick_random_node(),
         }
     }
 
@@ -157,7 +157,7 @@ impl World {
         self.ctx.log(|| format!("{id} goes on"));
         node.resume(&mut self.ctx);
         if !self.is_recovering {
-            self.request_read(id);
+            self.send_linearizable_read(id);
         }
     }
 
@@ -167,13 +167,13 @@ impl World {
             return;
         }
 
-        self.request_read(id);
+        self.send_linearizable_read(id);
         for lease in self.ctx.checkers.kv.leases().collect::<Vec<_>>() {
             self.send_request(id, None, Operation::KeepAlive(lease));
         }
     }
 
-    fn request_read(&mut self, id: MemberId) {
+    fn send_linearizable_read(&mut self, id: MemberId) {
         let request = mainstay_proto::etcdserverpb::RangeRequest {
             key: b"k".as_slice().into(),
             range_end: b"l".as_slice().into(),
@@ -194,7 +194,7 @@ impl World {
             }
 
             if self.ctx.rng.one_in(2) {
-                self.request_read(id);
+                self.send_linearizable_read(id);
             }
             if self.ctx.rng.one_in(self.ctx.plan.new_leader_fault_one_in) {
                 self.isolate(id, 8 * SECOND);
@@ -285,7 +285,7 @@ impl World {
         self.ctx.schedule.push_after(delay, Event::Repair(Repair::RestoreDiskSpeed(id)));
     }
 
-    fn fail_sync(&mut self, id: MemberId) {
+    fn inject_sync_failure(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
             return;
         };
@@ -321,16 +321,16 @@ impl World {
         self.fill_disks(&self.nodes.keys().copied().collect::<Vec<_>>());
         self.nodes[&leader].disk.set_capacity(Some(1));
 
-        let grant = self.draw_grant();
+        let grant = self.random_lease_grant();
         self.send_request(leader, None, grant);
-        if self.ctx.plan.stalling_parts.contains(&PartName::Apply) && self.ctx.rng.one_in(2) {
+        if self.ctx.plan.stallable_threads.contains(&PartName::Apply) && self.ctx.rng.one_in(2) {
             let duration = MS + self.ctx.rng.below(20 * SECOND);
             let stall = NodeEvent::Stall { part: PartName::Apply, duration, is_slow: false };
             let delay = self.ctx.rng.below(50 * MS);
             self.ctx.schedule_on_node(delay, leader, ANY_INCARNATION, stall);
         }
 
-        self.send_puts(leader);
+        self.send_put_burst(leader);
     }
 
     fn write_stale_member_rows(&mut self, id: MemberId) {
@@ -357,13 +357,14 @@ impl World {
         while let Some(leader) = self.leader() {
             self.kill(leader, false);
         }
-        self.slow_election_start = Some(self.ctx.checkers.raft.commit_index());
+        self.commit_before_slow_election = Some(self.ctx.checkers.raft.commit_index());
     }
 
     /// Restores fast syncs if an entry has been committed since [`World::begin_slow_election`].
     pub(crate) fn end_slow_election(&mut self) {
         let commit = self.ctx.checkers.raft.commit_index();
-        if self.slow_election_start.take_if(|start_commit| *start_commit < commit).is_some() {
+        if self.commit_before_slow_election.take_if(|start_commit| *start_commit < commit).is_some()
+        {
             self.ctx.stats.increment("leaders elected with slow syncs");
             let sync_count =
                 (self.ctx.now() - self.ctx.plan.faults_end_time) / self.ctx.sync_time_min;
@@ -408,7 +409,7 @@ impl World {
         let now = self.ctx.schedule.now();
         if self.ctx.rng.one_in(2) {
             self.ctx.stats.increment("fault: clock goes at another rate");
-            let rate_offset = self.ctx.rng.below(2 * RATE_ERROR_MAX + 1);
+            let rate_offset = self.ctx.rng.below(2 * DRIFT_PPM_MAX + 1);
             return node.set_clocks(node.clocks().with_rate(now, rate_offset));
         }
 
@@ -422,7 +423,7 @@ impl World {
 
     fn request_leader_transfer(&mut self, transferee: MemberId) {
         self.ctx.stats.increment("leader transfers asked for");
-        let target = self.draw_node();
+        let target = self.pick_random_node();
         self.ctx.schedule_on_node(0, target, ANY_INCARNATION, NodeEvent::Transfer(transferee));
     }
 

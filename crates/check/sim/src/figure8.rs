@@ -1,9 +1,9 @@
 //! The scenario in figure 8 of the Raft paper: a former leader is re-elected, replicates entries
 //! from its first term, and fails before any entry of its new term reaches another member.
 //!
-//! An entry of an older term is not committed just because a quorum has it. A member that commits
-//! such an entry loses it in this scenario. Only the network is manipulated. The scenario ends
-//! after its last phase, or when another fault prevents it.
+//! A leader must not consider an entry of an older term committed merely because a quorum has it.
+//! If it does, this scenario overwrites the entry, and the checkers notice. Only the network is
+//! manipulated. The scenario ends after its last phase, or when another fault interferes.
 
 use mainstay_env::Rng as _;
 use mainstay_raft::Role;
@@ -51,15 +51,15 @@ impl World {
 
         self.ctx.stats.increment("fault: figure 8");
         self.ctx.log(|| format!("figure 8 begins with {first_leader}"));
-        self.connect_only(&self.other_nodes(first_leader));
+        self.restrict_network_to(&self.other_nodes(first_leader));
         for _ in 0..2 {
-            let put = self.draw_put(false);
+            let put = self.random_put(false);
             self.send_request(first_leader, None, put);
         }
-        self.enter_phase(first_leader, Figure8Phase::Isolated, PHASE_TIMEOUT);
+        self.enter_figure8_phase(first_leader, Figure8Phase::Isolated, PHASE_TIMEOUT);
     }
 
-    fn enter_phase(&mut self, first_leader: MemberId, phase: Figure8Phase, timeout: Time) {
+    fn enter_figure8_phase(&mut self, first_leader: MemberId, phase: Figure8Phase, timeout: Time) {
         let timeout_id = self.ctx.next_id();
         self.ctx.log(|| format!("figure 8: {phase:?}"));
         self.figure8 = Some(Figure8 { first_leader, phase, timeout_id });
@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Restricts the network to links within `group`.
-    fn connect_only(&mut self, group: &[MemberId]) {
+    fn restrict_network_to(&mut self, group: &[MemberId]) {
         self.ctx.net.heal();
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
         for from in &ids {
@@ -79,7 +79,7 @@ impl World {
         }
     }
 
-    /// Returns a smallest quorum of voters that contains `included_id` but not `excluded_id`.
+    /// Returns a bare majority of the voters that contains `included_id` but not `excluded_id`.
     fn minimal_quorum(
         &mut self,
         included_id: MemberId,
@@ -101,15 +101,19 @@ impl World {
                 let Some(group) = self.minimal_quorum(first_leader, id) else {
                     return self.end_figure8();
                 };
-                self.connect_only(&group);
+                self.restrict_network_to(&group);
                 self.ctx.net.withheld_leader = Some(first_leader);
-                self.enter_phase(first_leader, Figure8Phase::Deposed(id), PHASE_TIMEOUT);
+                self.enter_figure8_phase(first_leader, Figure8Phase::Deposed(id), PHASE_TIMEOUT);
             }
             Figure8Phase::Deposed(second_leader) if id == first_leader => {
                 let replication_time =
                     self.ctx.plan.message_delay_max * 8 + self.ctx.plan.sync_time_max * 8;
                 let timeout = 100 * MS + replication_time + self.ctx.rng.below(SECOND);
-                self.enter_phase(first_leader, Figure8Phase::Returned(second_leader), timeout);
+                self.enter_figure8_phase(
+                    first_leader,
+                    Figure8Phase::Returned(second_leader),
+                    timeout,
+                );
                 self.ctx.stats.increment("figure 8: the first leader is back");
             }
             Figure8Phase::Deposed(_) | Figure8Phase::Overwritten => self.end_figure8(),
@@ -131,8 +135,8 @@ impl World {
         let is_still_leader = process.is_some_and(|process| process.status.role == Role::Leader);
         match self.minimal_quorum(second_leader, first_leader) {
             Some(group) if is_still_leader => {
-                self.connect_only(&group);
-                self.enter_phase(first_leader, Figure8Phase::Overwritten, PHASE_TIMEOUT);
+                self.restrict_network_to(&group);
+                self.enter_figure8_phase(first_leader, Figure8Phase::Overwritten, PHASE_TIMEOUT);
             }
             _ => self.end_figure8(),
         }

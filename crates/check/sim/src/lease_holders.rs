@@ -26,13 +26,13 @@ impl World {
         };
 
         let ttl = lease.and_then(|lease| self.ctx.checkers.leases.ttl(lease));
-        let delay = self.ctx.jitter(ttl.map_or(SECOND, |ttl| ttl / 3).max(SECOND / 2));
+        let delay = self.ctx.random_delay(ttl.map_or(SECOND, |ttl| ttl / 3).max(SECOND / 2));
         self.ctx.schedule.push_after(delay, Event::LeaseHolder(holder_index));
 
         let Some(lease) = lease else { return };
         let is_up = |id: &MemberId| self.nodes[id].is_up();
         let current_node = current_holder.map(|holder| holder.connected_to).filter(is_up);
-        let target = current_node.unwrap_or_else(|| self.draw_node());
+        let target = current_node.unwrap_or_else(|| self.pick_random_node());
         self.lease_holders[holder_index] = Some(LeaseHolder { lease, connected_to: target });
         self.send_request(target, None, Operation::KeepAlive(lease));
     }

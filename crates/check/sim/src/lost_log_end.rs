@@ -1,8 +1,8 @@
 //! Damage at the end of a member's log, which destroys acknowledged entries, terms and votes.
 //!
-//! The member must detect the damage, learn from all peers what it may have promised, and stay out
-//! of elections until it has caught up. Only one member is damaged at a time, because an entry may
-//! be gone for good if two of three members lose it.
+//! The member must detect the damage, ask all peers for their terms to learn in which terms it may
+//! have voted, and stay out of elections until it has caught up. Only one member is damaged at a
+//! time, because an entry may be gone for good if two of three members lose it.
 
 use std::collections::BTreeMap;
 
@@ -53,11 +53,12 @@ impl World {
             return;
         }
 
-        // A member that has applied nothing can only be repaired with the database of another
-        // member, which the simulated network does not carry.
-        let has_data = |process: &RunningNode| process.applied_index > Index(0);
+        // Skip a member that has applied nothing. It could only be repaired with another member's
+        // database, and the simulator does not model that transfer.
+        let has_applied_entries = |process: &RunningNode| process.applied_index > Index(0);
         let node = self.nodes.get_mut(&id);
-        let Some(node) = node.filter(|node| node.process.as_ref().is_some_and(has_data)) else {
+        let Some(node) = node.filter(|node| node.process.as_ref().is_some_and(has_applied_entries))
+        else {
             return;
         };
         node.power_off(&mut self.ctx);
@@ -66,7 +67,7 @@ impl World {
         segments.retain(|path| path.ends_with(".wal"));
         let last_segment = segments.pop().expect("a member that ran has a log");
         let original_bytes = node.disk.contents(&last_segment).unwrap_or_default();
-        let end = original_bytes
+        let used_len = original_bytes
             .iter()
             .rposition(|byte| *byte != 0)
             .map_or(0, |offset| offset as u64 + 1);
@@ -74,8 +75,8 @@ impl World {
         let mut bytes = original_bytes.clone();
         let rng = &mut self.ctx.rng;
         let garbage_len = 8 + rng.below(GARBAGE_BYTES_MAX - 7);
-        let start = end.saturating_sub(garbage_len).max(PROTECTED_HEAD_BYTES);
-        for byte in bytes.iter_mut().take(end as usize).skip(start as usize) {
+        let garbage_start = used_len.saturating_sub(garbage_len).max(PROTECTED_HEAD_BYTES);
+        for byte in bytes.iter_mut().take(used_len as usize).skip(garbage_start as usize) {
             // Avoid zeros, which would look like an unsynced write lost in a power failure.
             *byte = (*byte ^ (1 + rng.below(255) as u8)).max(1);
         }
@@ -87,20 +88,23 @@ impl World {
             node.disk.install(&last_segment, &original_bytes);
         } else {
             self.ctx.stats.increment("fault: end of a log lost");
-            self.ctx.log(|| format!("{id}: {last_segment} is rubbish from {start} to {end}"));
+            self.ctx.log(|| {
+                format!("{id}: {last_segment} is rubbish from {garbage_start} to {used_len}")
+            });
             node.faults.has_lost_log_end = true;
         }
         self.boot_later(id, 5 * SECOND);
     }
 
     /// Clears the fault once the damaged member has recovered everything it may have acknowledged.
-    pub(crate) fn check_lost_log_end(&mut self) {
+    pub(crate) fn clear_log_damage_if_caught_up(&mut self) {
         let Some(id) = self.member_with_lost_log_end() else { return };
         let node = self.nodes.get_mut(&id).expect("the damaged member has a node");
         let Some(process) = &node.process else { return };
         let status = process.status;
 
-        // A received snapshot must also be installed, because a power failure would lose it.
+        // Check the applied index too, because a power failure would lose a snapshot that was
+        // received but not installed.
         let applied_index = process.applied_index;
         let has_caught_up = [status.commit, status.durable, applied_index]
             .iter()
@@ -113,7 +117,11 @@ impl World {
 
     /// Removes a damaged member if none of the peers it queried is still in the cluster. It then
     /// has no way to find its cluster, so the operator has to replace it (docs/repair.md).
-    pub(crate) fn remove_if_stranded(&mut self, id: MemberId, queried_peers: &[MemberId]) {
+    pub(crate) fn remove_member_if_all_known_peers_left(
+        &mut self,
+        id: MemberId,
+        queried_peers: &[MemberId],
+    ) {
         let has_no_queried_peer = |membership: &Membership| {
             queried_peers.iter().all(|peer| membership.member(*peer).is_none())
         };
@@ -134,7 +142,7 @@ impl World {
     /// Returns whether the remaining members have no quorum without the damaged one. Such a loss is
     /// possible if a removed member stops before the others learn of its removal. Only an
     /// operator's `recover` would help, so the run ends.
-    pub(crate) fn is_beyond_repair(&mut self) -> bool {
+    pub(crate) fn is_quorum_permanently_lost(&mut self) -> bool {
         let Some(damaged_id) = self.member_with_lost_log_end() else { return false };
         let remaining_nodes =
             self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
@@ -145,10 +153,11 @@ impl World {
         };
 
         let voters = most_advanced_process.membership.voters();
-        let is_survivor =
-            |id: &&MemberId| **id != damaged_id && !self.removed_members.contains(*id);
-        let is_quorum_lost = voters.iter().filter(is_survivor).count() <= voters.len() / 2
-            || self.survivors(damaged_id).is_some_and(|survivors| !can_elect(&survivors));
+        let is_intact = |id: &&MemberId| **id != damaged_id && !self.removed_members.contains(*id);
+        let is_quorum_lost = voters.iter().filter(is_intact).count() <= voters.len() / 2
+            || self
+                .intact_members(damaged_id)
+                .is_some_and(|intact_members| !can_elect_leader(&intact_members));
         if is_quorum_lost {
             self.ctx.stats.increment("quorums lost with a log and a member that was removed");
         }
@@ -157,18 +166,19 @@ impl World {
 
     /// Returns all members except the damaged one and the removed ones. Returns `None` while any of
     /// them is down or has committed entries to apply, because its voters may still change.
-    fn survivors(&self, damaged_id: MemberId) -> Option<Vec<Survivor>> {
-        let is_survivor =
+    fn intact_members(&self, damaged_id: MemberId) -> Option<Vec<IntactMember>> {
+        let is_intact =
             |node: &&Node| node.id != damaged_id && !self.removed_members.contains(&node.id);
-        let to_survivor = |node: &Node| {
+        let to_intact_member = |node: &Node| {
             let process = node.process.as_ref()?;
             let status = process.status;
             let term = process.member.raft_node().entry_term(status.last)?;
             let voters = process.membership.voters();
-            let survivor = Survivor { id: node.id, voters, last_entry: (term, status.last) };
-            (process.applied_index == status.commit).then_some(survivor)
+            let intact_member =
+                IntactMember { id: node.id, voters, last_entry: (term, status.last) };
+            (process.applied_index == status.commit).then_some(intact_member)
         };
-        self.nodes.values().filter(is_survivor).map(to_survivor).collect()
+        self.nodes.values().filter(is_intact).map(to_intact_member).collect()
     }
 
     /// Prepares the peers' replies to the term query of a member that lost the end of its log. The
@@ -204,7 +214,7 @@ impl World {
 }
 
 /// A member whose log is intact.
-struct Survivor {
+struct IntactMember {
     id: MemberId,
     /// Voters of the last membership that this member has applied.
     voters: Vec<MemberId>,
@@ -212,15 +222,15 @@ struct Survivor {
     last_entry: (Term, Index),
 }
 
-/// Returns whether the survivors can elect a leader. Each candidate uses its own list of voters,
+/// Returns whether these members can elect a leader. Each candidate uses its own list of voters,
 /// which may include a removed one. A voter with a newer log denies its vote (Raft paper, 5.4.1).
-fn can_elect(survivors: &[Survivor]) -> bool {
-    survivors.iter().any(|candidate| {
-        let grants_vote = |voter: &&Survivor| {
+fn can_elect_leader(intact_members: &[IntactMember]) -> bool {
+    intact_members.iter().any(|candidate| {
+        let grants_vote = |voter: &&IntactMember| {
             candidate.voters.contains(&voter.id) && voter.last_entry <= candidate.last_entry
         };
         candidate.voters.contains(&candidate.id)
-            && survivors.iter().filter(grants_vote).count() > candidate.voters.len() / 2
+            && intact_members.iter().filter(grants_vote).count() > candidate.voters.len() / 2
     })
 }
 
@@ -228,27 +238,29 @@ fn can_elect(survivors: &[Survivor]) -> bool {
 mod tests {
     use super::*;
 
-    fn survivor(id: u64, voters: &[u64], last_index: u64) -> Survivor {
+    fn intact_member(id: u64, voters: &[u64], last_index: u64) -> IntactMember {
         let voters = voters.iter().copied().map(MemberId).collect();
-        Survivor { id: MemberId(id), voters, last_entry: (Term(1), Index(last_index)) }
+        IntactMember { id: MemberId(id), voters, last_entry: (Term(1), Index(last_index)) }
     }
 
     #[test]
-    fn can_elect_counts_removed_voter_until_candidate_applies_removal() {
+    fn election_quorum_includes_removed_voter_until_removal_is_applied() {
         // Member 1 was removed, member 2 has lost its log, and member 5 is a learner.
         let old_voters = [1, 2, 3, 4];
         let new_voters = [2, 3, 4];
-        let survivors_with =
-            |member_4| [survivor(3, &old_voters, 87), member_4, survivor(5, &new_voters, 117)];
-        assert!(!can_elect(&survivors_with(survivor(4, &old_voters, 113))));
-        assert!(can_elect(&survivors_with(survivor(4, &new_voters, 113))));
+        let members_with = |member_4| {
+            [intact_member(3, &old_voters, 87), member_4, intact_member(5, &new_voters, 117)]
+        };
+        assert!(!can_elect_leader(&members_with(intact_member(4, &old_voters, 113))));
+        assert!(can_elect_leader(&members_with(intact_member(4, &new_voters, 113))));
     }
 
     #[test]
-    fn can_elect_is_false_if_candidate_log_is_older_than_voter_log() {
-        let survivors_with =
-            |last_index| [survivor(1, &[1, 2, 3], last_index), survivor(2, &[1, 2, 3, 4], 9)];
-        assert!(!can_elect(&survivors_with(8)));
-        assert!(can_elect(&survivors_with(9)));
+    fn candidate_with_older_log_than_voter_cannot_be_elected() {
+        let members_with = |last_index| {
+            [intact_member(1, &[1, 2, 3], last_index), intact_member(2, &[1, 2, 3, 4], 9)]
+        };
+        assert!(!can_elect_leader(&members_with(8)));
+        assert!(can_elect_leader(&members_with(9)));
     }
 }

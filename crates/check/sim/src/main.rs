@@ -32,25 +32,25 @@ struct RunArgs {
     #[arg(long, group = "which", value_name = "FROM..TO", default_value = "0..100")]
     #[arg(value_parser = parse_seed_range)]
     seeds: Range<u64>,
-    /// Run seeds from the time of day on.
+    /// Run new seeds, starting at one derived from the current time.
     #[arg(long, group = "which")]
     fresh: bool,
-    /// Simulated minutes of each seed.
+    /// Simulated minutes of fault injection per seed.
     #[arg(long, default_value_t = 5)]
     minutes: u64,
     /// Number of threads, or `all`.
     #[arg(long, default_value = "1", value_parser = parse_thread_count)]
     threads: u64,
-    /// Plant this bug.
+    /// Deliberately enable this bug, to verify that the checkers catch it.
     #[arg(long, value_name = "NAME", value_parser = parse_bug)]
     bug: Option<Bug>,
-    /// Start no further seed after so many seconds.
+    /// Do not start new seeds after this many seconds.
     #[arg(long = "for", value_name = "SECONDS")]
-    budget: Option<u64>,
-    /// Stop after so many failures.
+    time_limit_secs: Option<u64>,
+    /// Stop after this many seeds have failed.
     #[arg(long, default_value_t = 1)]
     failures: usize,
-    /// Print the history of each seed.
+    /// Print a trace of all events.
     #[arg(long)]
     trace: bool,
     /// List the bugs that can be planted.
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
         args.seeds = seed..seed.saturating_add(1);
     }
     if args.fresh {
-        args.seeds = fresh_seed()..u64::MAX;
+        args.seeds = seed_from_wall_clock()..u64::MAX;
         print_line(&format!("fresh seeds from {}", args.seeds.start));
     }
 
@@ -95,7 +95,7 @@ fn print_line(text: &str) {
 }
 
 fn parse_seed_range(text: &str) -> anyhow::Result<Range<u64>> {
-    let (start, end) = text.split_once("..").context("the form is FROM..TO")?;
+    let (start, end) = text.split_once("..").context("expected FROM..TO")?;
     Ok(start.parse()?..end.parse()?)
 }
 
@@ -107,11 +107,11 @@ fn parse_thread_count(text: &str) -> anyhow::Result<u64> {
 }
 
 fn parse_bug(name: &str) -> anyhow::Result<Bug> {
-    Bug::parse(name).context("--bugs lists the names")
+    Bug::parse(name).context("unknown bug; use --bugs to list the valid names")
 }
 
 /// Derives a seed from the wall clock, so that each invocation explores new seeds.
-fn fresh_seed() -> u64 {
+fn seed_from_wall_clock() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
         * FRESH_SEEDS_PER_SECOND
 }
@@ -125,7 +125,10 @@ fn run_seeds(args: &RunArgs) -> RunTotals {
     std::thread::scope(|scope| {
         for _ in 0..args.threads {
             scope.spawn(|| {
-                while args.budget.is_none_or(|budget| start_time.elapsed().as_secs() < budget) {
+                while args
+                    .time_limit_secs
+                    .is_none_or(|time_limit_secs| start_time.elapsed().as_secs() < time_limit_secs)
+                {
                     let seed = next_seed.fetch_add(1, Ordering::Relaxed);
                     let failure_count = totals.lock().expect("lock is not poisoned").failures.len();
                     if seed >= args.seeds.end || failure_count >= args.failures {

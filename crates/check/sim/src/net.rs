@@ -16,13 +16,13 @@ use crate::plan::{MS, RunPlan, SECOND, Time};
 pub(crate) struct Packet {
     pub(crate) message: Message,
     pub(crate) db: Option<Arc<[u8]>>,
-    /// The sender's incarnation. Only that process is notified of a snapshot's outcome.
+    /// Identifies the sender's process. Only that process is notified of a snapshot's outcome.
     pub(crate) incarnation: u32,
 }
 
 /// State of the links between members.
 #[derive(Debug, Default)]
-pub(crate) struct Net {
+pub(crate) struct SimNetwork {
     /// Directed links that drop all messages.
     cut_links: BTreeSet<(MemberId, MemberId)>,
     /// Directed links that delay messages by up to 3 s.
@@ -34,7 +34,7 @@ pub(crate) struct Net {
 }
 
 /// Result of sending a message.
-pub(crate) enum Delivery {
+pub(crate) enum MessageDelivery {
     Lost,
     /// The message arrives after `delay`, and possibly again after `duplicate_delay`.
     Arrives {
@@ -43,7 +43,7 @@ pub(crate) enum Delivery {
     },
 }
 
-impl Net {
+impl SimNetwork {
     pub(crate) fn cut_link(&mut self, from: MemberId, to: MemberId) {
         self.cut_links.insert((from, to));
     }
@@ -64,21 +64,21 @@ impl Net {
     }
 
     /// Decides whether and when a message arrives.
-    pub(crate) fn draw_delivery(
+    pub(crate) fn decide_delivery(
         &self,
         plan: &RunPlan,
         rng: &mut SimRng,
         message: &Message,
-    ) -> Delivery {
+    ) -> MessageDelivery {
         if !self.cut_links.is_empty() && self.cut_links.contains(&(message.from, message.to)) {
-            return Delivery::Lost;
+            return MessageDelivery::Lost;
         }
-        let loss_roll = rng.below(1000);
-        if !self.is_reliable && loss_roll < plan.loss_per_mille {
-            return Delivery::Lost;
+        let random_per_mille = rng.below(1000);
+        if !self.is_reliable && random_per_mille < plan.loss_per_mille {
+            return MessageDelivery::Lost;
         }
 
-        let delay = self.draw_delay(plan, rng, message);
+        let delay = self.random_message_delay(plan, rng, message);
         // TCP never duplicates data, but a member may resend a message. That is harmless except
         // for proposals and snapshots, so those are never duplicated.
         let is_duplicated = !self.is_reliable
@@ -86,10 +86,10 @@ impl Net {
             && rng.below(1000) < plan.duplicates_per_mille;
         let duplicate_delay =
             if is_duplicated { Some(delay + rng.below(2 * SECOND)) } else { None };
-        Delivery::Arrives { delay, duplicate_delay }
+        MessageDelivery::Arrives { delay, duplicate_delay }
     }
 
-    fn draw_delay(&self, plan: &RunPlan, rng: &mut SimRng, message: &Message) -> Time {
+    fn random_message_delay(&self, plan: &RunPlan, rng: &mut SimRng, message: &Message) -> Time {
         let base_delay = MS / 10 + rng.below(plan.message_delay_max);
         if message.kind == MessageKind::Snap {
             let max_transfer_time = if self.is_reliable { SECOND } else { 10 * SECOND };
@@ -99,8 +99,8 @@ impl Net {
             return base_delay;
         }
 
-        let is_straggler = rng.below(1000) < plan.stragglers_per_mille;
+        let has_long_delay = rng.below(1000) < plan.stragglers_per_mille;
         let is_slow_link = self.slow_links.contains(&(message.from, message.to));
-        if is_slow_link || is_straggler { base_delay + rng.below(3 * SECOND) } else { base_delay }
+        if is_slow_link || has_long_delay { base_delay + rng.below(3 * SECOND) } else { base_delay }
     }
 }

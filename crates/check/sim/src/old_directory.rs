@@ -1,8 +1,8 @@
 //! Members that restart from older copies of their data directories, as after a volume restore.
 //!
 //! This fault breaks Raft's assumptions and can lose acknowledged writes. It therefore comes last
-//! in a run, and has its own checks. If chance spoils the setup, for example by another election,
-//! the scenario ends without a verdict. The statistics count the verdicts.
+//! in a run, and has its own checks. If a random event such as another election disturbs the setup,
+//! the scenario is abandoned. The statistics count the scenarios that were completed.
 
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::etcdserverpb as pb;
@@ -24,9 +24,9 @@ const DRAIN_TIME: Time = 2 * SECOND;
 impl World {
     /// Runs one of the scenarios on a cluster that has recovered from all other faults.
     ///
-    /// Like its helpers, returns `None` if the scenario ended without a verdict.
+    /// Like its helpers, returns `None` if the scenario had to be abandoned.
     pub(crate) fn restore_old_directories(&mut self) -> Option<()> {
-        let leader = self.status_of(self.leader()?)?;
+        let leader = self.raft_status_of(self.leader()?)?;
         let mut followers = self.newest_membership()?.voters();
         followers.retain(|id| *id != leader.id);
         let is_healthy = self.possibly_damaged_member().is_none()
@@ -37,25 +37,25 @@ impl World {
             return None;
         }
 
-        self.ctx.may_fork = true;
+        self.ctx.may_history_fork = true;
         if self.ctx.rng.one_in(3) {
-            self.restore_follower(&leader, followers[0])
+            self.roll_back_follower_disk(&leader, followers[0])
         } else {
             self.fork_history(&leader, &followers)
         }
     }
 
     /// Restores one follower of a healthy cluster. It must catch up or ask to be replaced.
-    fn restore_follower(&mut self, leader: &RaftNodeStatus, id: MemberId) -> Option<()> {
+    fn roll_back_follower_disk(&mut self, leader: &RaftNodeStatus, id: MemberId) -> Option<()> {
         let old_disk = self.nodes[&id].disk.copy();
         self.write_entries(leader.id, 3)?;
-        let leader = self.status_of(leader.id)?;
+        let leader = self.raft_status_of(leader.id)?;
         self.run_until(STEP_TIMEOUT, |world| world.has_caught_up_with(id, &leader))?;
 
         self.replace_disk(id, old_disk)?;
         self.nodes.get_mut(&id)?.boot(&mut self.ctx);
         let wait_result = self.run_until(STEP_TIMEOUT, |world| {
-            world.status_of(id).is_none_or(|status| status.commit >= leader.commit)
+            world.raft_status_of(id).is_none_or(|status| status.commit >= leader.commit)
         });
 
         self.require_same_leader(&leader)?;
@@ -78,8 +78,8 @@ impl World {
         for id in self.other_nodes(old_leader.id).iter().filter(|id| !restored_ids.contains(id)) {
             self.nodes.get_mut(id)?.stop(&mut self.ctx);
         }
-        let lost_count = pick(&mut self.ctx.rng, &[2, 5, 30]);
-        self.write_entries(old_leader.id, lost_count)?;
+        let lost_entry_count = pick(&mut self.ctx.rng, &[2, 5, 30]);
+        self.write_entries(old_leader.id, lost_entry_count)?;
         self.require_same_leader(old_leader)?;
 
         for (id, old_disk) in restored_ids.iter().zip(old_disks) {
@@ -98,23 +98,24 @@ impl World {
             self.nodes.get_mut(id)?.boot(&mut self.ctx);
         }
         self.run_until(STEP_TIMEOUT, |world| world.leader().is_some_and(|id| id != old_leader.id))?;
-        let leader = self.status_of(self.leader()?)?;
-        let new_count = pick(&mut self.ctx.rng, &[1, 5, 40]);
-        self.write_entries(leader.id, new_count)?;
+        let leader = self.raft_status_of(self.leader()?)?;
+        let new_entry_count = pick(&mut self.ctx.rng, &[1, 5, 40]);
+        self.write_entries(leader.id, new_entry_count)?;
 
         self.check_diverged_member_stops(old_leader.id, &leader)
     }
 
     /// Reconnects `id`, and checks that it stops without serving a linearizable read. `leader` is
-    /// the status at the election, so its last entry belongs to the new term.
+    /// the new leader's status right after its election, when its log ends with an entry of its
+    /// term.
     fn check_diverged_member_stops(&mut self, id: MemberId, leader: &RaftNodeStatus) -> Option<()> {
         self.nodes.get_mut(&id)?.boot(&mut self.ctx);
-        self.status_of(id).filter(|status| status.commit >= leader.last)?;
+        self.raft_status_of(id).filter(|status| status.commit >= leader.last)?;
         self.ctx.net.heal();
         let request = pb::RangeRequest { key: "fork".into(), ..Default::default() };
         let read_op =
             self.send_request(id, None, Operation::Range { request, serializable: false });
-        let wait_result = self.run_until(STEP_TIMEOUT, |world| world.status_of(id).is_none());
+        let wait_result = self.run_until(STEP_TIMEOUT, |world| world.raft_status_of(id).is_none());
 
         self.require_same_leader(leader)?;
         assert!(
@@ -161,7 +162,7 @@ impl World {
                 return None;
             }
             match self.ctx.schedule.pop_next()? {
-                // Skip these events, because their checks assume a single history.
+                // Skip these events, because their checks assume that the log has not forked.
                 Event::Node { event: NodeEvent::List | NodeEvent::Defrag, .. } => {}
                 Event::Node { id, incarnation, event } => {
                     self.nodes.get_mut(&id)?.handle_event(&mut self.ctx, incarnation, event);
@@ -175,18 +176,18 @@ impl World {
         Some(())
     }
 
-    fn status_of(&self, id: MemberId) -> Option<RaftNodeStatus> {
+    fn raft_status_of(&self, id: MemberId) -> Option<RaftNodeStatus> {
         Some(self.nodes.get(&id)?.process.as_ref()?.status)
     }
 
     fn has_caught_up_with(&self, id: MemberId, leader: &RaftNodeStatus) -> bool {
-        self.status_of(id)
+        self.raft_status_of(id)
             .is_some_and(|status| status.term == leader.term && status.applied >= leader.last)
     }
 
     /// Returns `None` unless this member is still the leader in the same term.
     fn require_same_leader(&self, leader: &RaftNodeStatus) -> Option<()> {
-        let status = self.status_of(leader.id)?;
+        let status = self.raft_status_of(leader.id)?;
         (status.term == leader.term && status.leader == Some(leader.id)).then_some(())
     }
 

@@ -28,16 +28,18 @@ impl World {
 
     /// Requests a random membership change, often with a fault, and schedules the next one.
     pub(crate) fn run_operator(&mut self) {
-        let Some(interval) = self.ctx.plan.change_interval.filter(|_| !self.is_recovering) else {
+        let Some(interval) =
+            self.ctx.plan.membership_change_interval.filter(|_| !self.is_recovering)
+        else {
             return;
         };
-        let delay = self.ctx.jitter(interval);
+        let delay = self.ctx.random_delay(interval);
         self.ctx.schedule.push_after(delay, Event::Operator);
 
         let Some(membership) = self.newest_membership() else { return };
         let voters = membership.voters();
         let learners = membership.learners();
-        let Some(change) = self.draw_change(&voters, &learners) else { return };
+        let Some(change) = self.random_membership_change(&voters, &learners) else { return };
         self.ctx.stats.increment("membership changes asked for");
 
         if let MembershipChange::Add(Member { id, is_learner: true, .. }) = change
@@ -50,7 +52,7 @@ impl World {
 
         let target = match self.leader() {
             Some(leader) if self.ctx.rng.one_in(2) => leader,
-            _ => self.draw_node(),
+            _ => self.pick_random_node(),
         };
         self.send_request(target, None, Operation::ChangeMembership(change));
         if let Some(leader) = self.leader() {
@@ -60,9 +62,9 @@ impl World {
 
     /// Stalls the applier of a member, so that the addition of `learner` waits in its queue.
     fn stall_applier_before_adding(&mut self, learner: MemberId) {
-        if self.ctx.plan.stalling_parts.contains(&PartName::Apply) {
-            let stalled_id = self.draw_node();
-            let duration = self.ctx.jitter(90 * SECOND);
+        if self.ctx.plan.stallable_threads.contains(&PartName::Apply) {
+            let stalled_id = self.pick_random_node();
+            let duration = self.ctx.random_delay(90 * SECOND);
             let stall = NodeEvent::Stall { part: PartName::Apply, duration, is_slow: false };
             self.ctx.schedule_on_node(0, stalled_id, ANY_INCARNATION, stall);
             self.ctx.schedule.push_after(2 * SECOND, Event::IsolateStalled { stalled_id, learner });
@@ -70,7 +72,8 @@ impl World {
     }
 
     /// Isolates a stalled member while the others promote or remove the learner and write many
-    /// entries. A snapshot with that second change may then overtake the learner's addition.
+    /// entries. The stalled member may then receive a snapshot that contains the promotion or
+    /// removal before it has applied the learner's addition.
     pub(crate) fn isolate_stalled_member(&mut self, stalled_id: MemberId, learner: MemberId) {
         let Some(leader) = self.leader().filter(|_| !self.is_recovering) else { return };
         self.isolate(stalled_id, 20 * SECOND);
@@ -82,10 +85,10 @@ impl World {
             MembershipChange::Remove(learner)
         };
         self.send_request(leader, None, Operation::ChangeMembership(change));
-        self.send_puts(leader);
+        self.send_put_burst(leader);
     }
 
-    fn draw_change(
+    fn random_membership_change(
         &mut self,
         voters: &[MemberId],
         learners: &[MemberId],
@@ -155,9 +158,10 @@ impl World {
             && process.is_some_and(|process| process.status.commit < index)
     }
 
-    /// Restarts all members with pre-vote if a candidate knows none of the other members. As in
-    /// etcd, it keeps raising its term without reaching anyone and ignores requests with lower
-    /// terms. Only a pre-vote request makes it reveal its term (docs/design/elections.md).
+    /// Restarts all members with pre-vote if a candidate's outdated membership contains none of the
+    /// other members. As in etcd, such a candidate keeps raising its term without reaching anyone,
+    /// and ignores requests with lower terms. The others learn its term only from its response to a
+    /// pre-vote request (docs/design/elections.md).
     pub(crate) fn enable_pre_vote_if_needed(&mut self) {
         let remaining_nodes =
             || self.nodes.values().filter(|node| !self.removed_members.contains(&node.id));
@@ -197,10 +201,12 @@ impl World {
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         let peers: Vec<_> =
             processes.flat_map(|process| process.member.raft_node().peers()).collect();
-        let leader_index = peers.iter().map(|peer| peer.matched).max().unwrap_or_default();
-        let learner_index =
+        let leader_match_index = peers.iter().map(|peer| peer.matched).max().unwrap_or_default();
+        let learner_match_index =
             peers.iter().filter(|peer| peer.id == learner).map(|peer| peer.matched).max();
-        learner_index.is_some_and(|learner_index| learner_index.0 * 10 >= leader_index.0 * 9)
+        learner_match_index.is_some_and(|learner_match_index| {
+            learner_match_index.0 * 10 >= leader_match_index.0 * 9
+        })
     }
 
     /// Creates a node for each newly added member and schedules its first boot.

@@ -1,4 +1,4 @@
-//! Parameters of a run, drawn from its seed, so that runs differ as much as possible.
+//! Parameters of a run, chosen at random from its seed so that runs differ as much as possible.
 
 use mainstay_env::Rng;
 use mainstay_env_sim::SimRng;
@@ -47,7 +47,7 @@ pub(crate) enum Fault {
 #[derive(Clone, Debug)]
 pub(crate) struct RunPlan {
     /// Number of initial members.
-    pub(crate) initial_members: usize,
+    pub(crate) initial_member_count: usize,
     /// Interval between Raft ticks.
     pub(crate) tick_interval: Time,
     /// Election timeout in ticks.
@@ -68,7 +68,7 @@ pub(crate) struct RunPlan {
     pub(crate) db_commit_interval: Time,
     /// Maximum interval between replication rounds. It is much longer than in production, because
     /// simulated clients are slow.
-    pub(crate) round_interval: Time,
+    pub(crate) replication_interval_max: Time,
     /// Queue limits, most of which are small enough to be reached.
     pub(crate) limits: ByteLimits,
     pub(crate) snapshot_count: u64,
@@ -98,14 +98,14 @@ pub(crate) struct RunPlan {
     pub(crate) stall_interval: Time,
     /// Maximum duration of a stall.
     pub(crate) stall_max: Time,
-    /// The parts whose threads may stall. Empty in some runs.
-    pub(crate) stalling_parts: Vec<PartName>,
+    /// The threads that may stall. Empty in some runs.
+    pub(crate) stallable_threads: Vec<PartName>,
     /// One in this many new leaders is isolated right after its election, and as many are killed.
     pub(crate) new_leader_fault_one_in: u64,
     /// Maximum size of the entries in one Raft message.
-    pub(crate) message_bytes: u64,
+    pub(crate) message_bytes_max: u64,
     /// Maximum time between two membership changes, or `None` if the membership is fixed.
-    pub(crate) change_interval: Option<Time>,
+    pub(crate) membership_change_interval: Option<Time>,
     /// The operator does not shrink the cluster below this number of voters.
     pub(crate) voters_min: usize,
     /// Number of voters beyond which the operator only adds learners.
@@ -119,19 +119,23 @@ pub(crate) struct RunPlan {
 }
 
 impl RunPlan {
-    pub(crate) fn draw(rng: &mut SimRng, minutes: u64) -> RunPlan {
+    pub(crate) fn random(rng: &mut SimRng, minutes: u64) -> RunPlan {
         let tick_interval = pick(rng, &[100 * MS, 100 * MS, 250 * MS]);
         let has_good_network = rng.one_in(3);
         let loss_per_mille = if has_good_network { 0 } else { pick(rng, &[2, 10, 50, 150]) };
-        let is_small = rng.one_in(3);
-        let has_membership_changes = rng.one_in(2) || is_small && !rng.one_in(3);
+        let is_small_cluster = rng.one_in(3);
+        let has_membership_changes = rng.one_in(2) || is_small_cluster && !rng.one_in(3);
         let is_version_3_5 = rng.one_in(8);
         let pre_vote = !rng.one_in(5);
-        // Without pre-vote, a slow voter prevents elections (docs/design/elections.md).
+        // Slow syncs require pre-vote. Without it, a slow voter prevents any election from
+        // succeeding (docs/design/elections.md).
         let has_slow_election = pre_vote && rng.one_in(4);
 
         RunPlan {
-            initial_members: pick(rng, if is_small { &[1, 1, 2, 3] } else { &[3, 3, 3, 5] }),
+            initial_member_count: pick(
+                rng,
+                if is_small_cluster { &[1, 1, 2, 3] } else { &[3, 3, 3, 5] },
+            ),
             tick_interval,
             election_ticks: pick(rng, &[4, 10, 10]),
             loss_per_mille,
@@ -141,8 +145,8 @@ impl RunPlan {
             sync_time_max: pick(rng, &[MS, 4 * MS, 20 * MS]),
             apply_delay_max: pick(rng, &[MS / 2, MS, 20 * MS]),
             db_commit_interval: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
-            round_interval: pick(rng, &[0, 50 * MS, SECOND]),
-            limits: draw_limits(rng, has_slow_election),
+            replication_interval_max: pick(rng, &[0, 50 * MS, SECOND]),
+            limits: random_queue_limits(rng, has_slow_election),
             snapshot_count: pick(rng, &[10, 30, 100]),
             catchup_entries: pick(rng, &[1, 10, 60]),
             segment_bytes: pick(rng, &[4096, 16_384, 65_536]),
@@ -155,23 +159,23 @@ impl RunPlan {
             watcher_count: 1 + rng.below(3) as usize,
             fault_interval: pick(rng, &[8, 15, 30]) * SECOND,
             new_leader_fault_one_in: pick(rng, &[20, 8, 2]),
-            message_bytes: pick(rng, &[1 << 20, 1 << 20, 16]),
-            change_interval: if has_membership_changes {
+            message_bytes_max: pick(rng, &[1 << 20, 1 << 20, 16]),
+            membership_change_interval: if has_membership_changes {
                 Some(pick(rng, &[4, 20]) * SECOND)
             } else {
                 None
             },
-            voters_min: if is_small { 1 } else { 3 },
-            voters_max: if is_small { pick(rng, &[1, 2, 4]) } else { 6 },
+            voters_min: if is_small_cluster { 1 } else { 3 },
+            voters_max: if is_small_cluster { pick(rng, &[1, 2, 4]) } else { 6 },
             lease_ttl_max: pick(rng, &[5, 30]),
             lease_holder_count: rng.below(3) as usize,
             // A 3.5 cluster does not persist lease checkpoints.
             has_lease_checkpoints: !is_version_3_5 && rng.one_in(4),
             has_auth: rng.one_in(3),
-            faults: draw_faults(rng, is_small, is_version_3_5),
+            faults: random_faults(rng, is_small_cluster, is_version_3_5),
             stall_interval: pick(rng, &[3, 10, 30]) * SECOND,
             stall_max: pick(rng, &[2, 20, 150]) * SECOND,
-            stalling_parts: draw_stalling_parts(rng),
+            stallable_threads: pick_stallable_threads(rng),
             is_version_3_5,
             has_slow_election,
             faults_end_time: minutes * 60 * SECOND,
@@ -188,12 +192,13 @@ pub(crate) fn pick<T: Copy>(rng: &mut SimRng, choices: &[T]) -> T {
     choices[rng.below(choices.len() as u64) as usize]
 }
 
-/// Draws each queue limit so that it fits a few entries, fits dozens, or has its default value.
-fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
+/// Picks each queue limit at random: it fits a few entries, fits dozens, or has its default value.
+fn random_queue_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
     let defaults = ByteLimits::default();
-    // A follower with a full log queue is silent until its sync finishes, as etcd is during every
-    // sync. If all syncs are slow, a small backlog limit would cost every leader its quorum.
-    let backlog = if has_slow_election {
+    // Keep the default backlog limit if all syncs will be slow. A follower with a full log queue
+    // does not respond until its sync finishes (etcd behaves like this during every sync), so a
+    // small limit would cost every leader its quorum.
+    let backlog_limit = if has_slow_election {
         defaults.backlog
     } else {
         pick(rng, &[1_000, 6_000, defaults.backlog])
@@ -201,7 +206,7 @@ fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
 
     ByteLimits {
         proposals: pick(rng, &[400, 2_000, defaults.proposals]),
-        backlog,
+        backlog: backlog_limit,
         catchup: pick(rng, &[1_000, 6_000, defaults.catchup]),
         overlay: pick(rng, &[1_000, 6_000, defaults.overlay]),
         snapshot: pick(rng, &[6_000, defaults.snapshot, defaults.snapshot]),
@@ -211,7 +216,7 @@ fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
 
 /// Returns all faults, or a random half of them. Some faults prevent others from having an effect,
 /// so runs without them reach other states (Groce and others, "Swarm testing", 2012).
-fn draw_faults(rng: &mut SimRng, is_small: bool, is_version_3_5: bool) -> Vec<Fault> {
+fn random_faults(rng: &mut SimRng, is_small_cluster: bool, is_version_3_5: bool) -> Vec<Fault> {
     use Fault::*;
     let common_faults = [Kill, PowerOff, PowerCut, Pause, Isolate, TransferLeader];
     let rare_faults =
@@ -224,8 +229,9 @@ fn draw_faults(rng: &mut SimRng, is_small: bool, is_version_3_5: bool) -> Vec<Fa
     for fault in common_faults.into_iter().chain(rare_faults).chain(rarest_faults) {
         let is_applicable = match fault {
             // Replacing a damaged member requires the others to form a quorum.
-            FlipRow => !is_small,
-            // In a 3.5 cluster, only the WAL and the `.snap` files have the correct membership.
+            FlipRow => !is_small_cluster,
+            // In a 3.5 cluster, only the WAL and the `.snap` files have the correct membership, so
+            // they must not be damaged.
             FlipBit => !is_version_3_5,
             _ => true,
         };
@@ -237,11 +243,11 @@ fn draw_faults(rng: &mut SimRng, is_small: bool, is_version_3_5: bool) -> Vec<Fa
     faults
 }
 
-/// Returns all parts, a random half, or none. The applier is listed more often, because most
-/// other parts depend on it.
-fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
+/// Returns all threads, a random half, or none. The applier is listed more often, because most
+/// other threads depend on it.
+fn pick_stallable_threads(rng: &mut SimRng) -> Vec<PartName> {
     use PartName::*;
-    let all_parts = [
+    let all_threads = [
         Apply,
         Apply,
         Apply,
@@ -258,8 +264,8 @@ fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
 
     match rng.below(5) {
         0 => Vec::new(),
-        1 | 2 => all_parts.to_vec(),
-        _ => all_parts.into_iter().filter(|_| rng.one_in(2)).collect(),
+        1 | 2 => all_threads.to_vec(),
+        _ => all_threads.into_iter().filter(|_| rng.one_in(2)).collect(),
     }
 }
 

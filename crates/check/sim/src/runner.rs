@@ -45,7 +45,7 @@ fn install_panic_hook() {
             }
 
             let location = info.location().map(|site| format!("{}:{}", site.file(), site.line()));
-            let payload = info.payload_as_str().unwrap_or("a panic without words");
+            let payload = info.payload_as_str().unwrap_or("panic without a message");
             let message = format!("{payload} ({})", location.unwrap_or_default());
             PANIC_MESSAGE.with(|slot| *slot.borrow_mut() = Some(message));
         }));

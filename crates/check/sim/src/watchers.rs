@@ -5,8 +5,8 @@ use mainstay_member_runtime::simulation::PartName;
 use mainstay_types::KeyRange;
 use mainstay_watch::{CreateWatcher, WatchFilters, WatchResponseBody};
 
-use crate::checkers::progress::ProgressChecker;
-use crate::checkers::watch::{StreamState, WatchChecker};
+use crate::checkers::watch::{WatchChecker, WatchStreamState};
+use crate::checkers::watch_progress::WatchProgressChecker;
 use crate::client_state::{WatchConnection, Watcher};
 use crate::node::NodeEvent;
 use crate::plan::{MS, SECOND};
@@ -29,7 +29,7 @@ impl World {
             self.watchers.push(Watcher {
                 checker,
                 connection: None,
-                progress: watches_idle_key.then(ProgressChecker::default),
+                progress: watches_idle_key.then(WatchProgressChecker::default),
             });
             self.ctx.schedule.push_after(2 * SECOND, Event::Watcher(index));
         }
@@ -75,12 +75,12 @@ impl World {
             if let (WatchResponseBody::Progress, Some(progress)) =
                 (&response.body, &mut watcher.progress)
             {
-                *progress = ProgressChecker::default();
+                *progress = WatchProgressChecker::default();
             }
             // Later linearizable reads must return at least this revision.
             self.ctx.checkers.max_seen_revision =
                 self.ctx.checkers.max_seen_revision.max(response.revision);
-            if stream_state == StreamState::Canceled {
+            if stream_state == WatchStreamState::Canceled {
                 self.ctx.stats.increment("watchers overtaken by compactions");
                 process.close_watch(stream);
                 watcher.connection = None;
@@ -111,7 +111,7 @@ impl World {
 
     /// Opens a watch stream on a random member, resuming at the watcher's next revision.
     fn connect_watcher(&mut self, index: usize) {
-        let id = self.draw_node();
+        let id = self.pick_random_node();
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         if node.faults.may_be_damaged {
             return;
@@ -123,10 +123,11 @@ impl World {
             // Start at the current revision, because a watcher that is ahead of the member would
             // get no progress notification.
             checker.next_revision = 0;
-            *progress = ProgressChecker::default();
-            if self.ctx.plan.stalling_parts.contains(&PartName::Watch) && self.ctx.rng.one_in(2) {
+            *progress = WatchProgressChecker::default();
+            if self.ctx.plan.stallable_threads.contains(&PartName::Watch) && self.ctx.rng.one_in(2)
+            {
                 let part = PartName::Watch;
-                let duration = self.ctx.jitter(60 * SECOND);
+                let duration = self.ctx.random_delay(60 * SECOND);
                 self.ctx.schedule_on_node(
                     0,
                     id,
@@ -136,7 +137,7 @@ impl World {
             }
         }
 
-        let create = CreateWatcher {
+        let create_request = CreateWatcher {
             range: checker.range.clone(),
             start_revision: checker.next_revision,
             filters: WatchFilters::default(),
@@ -147,7 +148,7 @@ impl World {
         };
         self.ctx.stats.increment("watches begun");
         let incarnation = process.incarnation;
-        let stream = process.open_watch(&mut self.ctx, create);
+        let stream = process.open_watch(&mut self.ctx, create_request);
         self.watchers[index].connection =
             Some(WatchConnection { node_id: id, incarnation, stream });
     }

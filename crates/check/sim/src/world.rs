@@ -17,15 +17,15 @@ use crate::figure8::Figure8;
 use crate::node::{Node, NodeEvent};
 use crate::ops::{OpId, PendingOperation};
 use crate::plan::{MS, RunPlan, SECOND, Time, new_member};
-use crate::prepared_replies::PreparedReplies;
 use crate::schedule::{ANY_INCARNATION, Event};
 use crate::stats::SimStats;
+use crate::term_report_transport::TermReportTransport;
 
 /// Timeout for the recovery after the last fault. Elections, snapshots and the expiry of leases
 /// take most of the time.
 const RECOVERY_TIMEOUT: Time = 180 * SECOND;
-/// Time limit of the slow election, as a number of syncs. Without a split vote, a new leader needs
-/// three syncs to commit an entry.
+/// Time limit for electing a leader while all syncs are slow, as a number of syncs. Without a split
+/// vote, a new leader needs three syncs to commit an entry.
 const SLOW_ELECTION_SYNCS_MAX: u64 = 150;
 
 /// The simulated cluster, its clients and the progress of the run.
@@ -46,8 +46,8 @@ pub(crate) struct World {
     pub(crate) figure8: Option<Figure8>,
     /// Whether fault injection has stopped and the cluster is expected to recover.
     pub(crate) is_recovering: bool,
-    /// Commit index at the start of the slow election, while that election is in progress.
-    pub(crate) slow_election_start: Option<Index>,
+    /// Commit index when [`World::begin_slow_election`] was called, until that election is over.
+    pub(crate) commit_before_slow_election: Option<Index>,
     /// The write that probes whether the cluster is available again after the faults.
     pub(crate) probe: Option<OpId>,
     pub(crate) has_probe_succeeded: bool,
@@ -59,7 +59,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, minutes: u64, bug: Option<Bug>, trace: bool) -> World {
         let mut rng = SimRng::new(seed);
-        let plan = RunPlan::draw(&mut rng, minutes);
+        let plan = RunPlan::random(&mut rng, minutes);
         let mut ctx = SimContext::new(rng, plan, bug, trace);
         ctx.log(|| format!("{:?}", ctx.plan));
 
@@ -68,7 +68,7 @@ impl World {
         ctx.checkers.kv.lease_ttl_min = (election_timeout * 3 / 2).div_ceil(SECOND) as i64;
 
         let members: Vec<_> =
-            (1..=ctx.plan.initial_members as u64).map(|id| new_member(MemberId(id))).collect();
+            (1..=ctx.plan.initial_member_count as u64).map(|id| new_member(MemberId(id))).collect();
         let mut nodes = BTreeMap::new();
         for member in &members {
             let node = Node::new(
@@ -95,7 +95,7 @@ impl World {
             allocated_member_ids: 0,
             figure8: None,
             is_recovering: false,
-            slow_election_start: None,
+            commit_before_slow_election: None,
             probe: None,
             has_probe_succeeded: false,
             next_check_time: 0,
@@ -112,8 +112,8 @@ impl World {
         self.ctx.schedule.push_after(fault_delay, Event::Fault);
         let stall_delay = self.ctx.rng.below(2 * self.ctx.plan.stall_interval);
         self.ctx.schedule.push_after(stall_delay, Event::Stall);
-        if let Some(interval) = self.ctx.plan.change_interval {
-            let operator_delay = self.ctx.jitter(interval);
+        if let Some(interval) = self.ctx.plan.membership_change_interval {
+            let operator_delay = self.ctx.random_delay(interval);
             self.ctx.schedule.push_after(operator_delay, Event::Operator);
         }
 
@@ -129,12 +129,12 @@ impl World {
             if !self.ctx.new_members.is_empty() {
                 self.start_new_members();
             }
-            if self.ctx.now() >= self.next_check_time && self.check_progress() {
+            if self.ctx.now() >= self.next_check_time && self.poll_recovery() {
                 break;
             }
         }
 
-        self.check_registers();
+        self.check_registers_linearizable();
         self.ctx.stats.simulated_micros = self.ctx.now();
         self.ctx.stats.increment("seeds");
         let entry_count = self.ctx.checkers.raft.applied_index().0;
@@ -181,27 +181,30 @@ impl World {
             return;
         }
 
-        let reports = self.term_reports_for(id);
-        let replies = Arc::new(PreparedReplies { reports, ..PreparedReplies::default() });
-        self.ctx.term_reports = Arc::clone(&replies);
+        let term_reports = self.term_reports_for(id);
+        let term_transport = Arc::new(TermReportTransport {
+            reports: term_reports,
+            ..TermReportTransport::default()
+        });
+        self.ctx.term_reports = Arc::clone(&term_transport);
 
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.boot(&mut self.ctx);
         if node.process.is_some() {
-            // A member that has read its files once can read them again, so a flipped bit no longer
-            // matters.
+            // The member started despite any flipped bit, so the flip can no longer explain a
+            // failed startup.
             node.faults.flipped_bit = None;
         } else {
-            self.remove_if_stranded(id, &replies.queried_peers.lock());
+            self.remove_member_if_all_known_peers_left(id, &term_transport.queried_peers.lock());
         }
     }
 
     /// Runs once per simulated second. Ends the faults when their time is up, and returns whether
     /// the cluster has recovered from them.
-    fn check_progress(&mut self) -> bool {
+    fn poll_recovery(&mut self) -> bool {
         let now = self.ctx.now();
         self.next_check_time = now + SECOND;
-        self.check_lost_log_end();
+        self.clear_log_damage_if_caught_up();
         if !self.is_recovering {
             self.continue_auth_setup();
             if now >= self.ctx.plan.faults_end_time {
@@ -217,10 +220,10 @@ impl World {
         if !self.has_probe_succeeded
             && self.probe.is_none_or(|probe| !self.ops.contains_key(&probe))
         {
-            self.send_probe();
+            self.send_probe_write();
         }
 
-        if self.slow_election_start.is_some() {
+        if self.commit_before_slow_election.is_some() {
             self.recovery_start = now;
             let is_overdue = now
                 > self.ctx.plan.faults_end_time + SLOW_ELECTION_SYNCS_MAX * self.ctx.sync_time_min;
@@ -235,11 +238,11 @@ impl World {
             self.enable_pre_vote_if_needed();
         }
         let is_overdue = now > self.recovery_start + RECOVERY_TIMEOUT;
-        assert!(!is_overdue, "the cluster does not become whole: {}", self.describe_state());
+        assert!(!is_overdue, "the cluster did not recover: {}", self.describe_state());
         false
     }
 
-    fn send_probe(&mut self) {
+    fn send_probe_write(&mut self) {
         let Some(membership) = self.newest_membership() else { return };
         let members: Vec<MemberId> = membership.members().map(|member| member.id).collect();
         if members.is_empty() {
@@ -297,7 +300,7 @@ impl World {
             return true;
         }
         if self.possibly_damaged_member().is_some() || self.member_with_lost_log_end().is_some() {
-            return self.is_beyond_repair();
+            return self.is_quorum_permanently_lost();
         }
 
         let remaining_nodes =
@@ -306,14 +309,14 @@ impl World {
             remaining_nodes.map(|(_, node)| node.process.as_ref()).collect();
         let Some(processes) = processes else { return false };
 
-        let index = self.ctx.checkers.raft.applied_index();
+        let applied_index = self.ctx.checkers.raft.applied_index();
         let leader = processes[0].status.leader;
         let has_converged = processes.iter().all(|process| {
             let status = process.status;
             let membership = &process.membership;
-            process.applied_index == index
-                && status.commit == index
-                && status.last == index
+            process.applied_index == applied_index
+                && status.commit == applied_index
+                && status.last == applied_index
                 && status.leader == leader
                 && membership.members().len() == processes.len()
         });
@@ -332,7 +335,7 @@ impl World {
             let digest = crate::node::state_digest(&process.member.state_machine())
                 .expect("the disk is healthy");
             let id = process.status.id;
-            self.ctx.checkers.raft.check_digest(id, index, digest);
+            self.ctx.checkers.raft.check_state_digest(id, applied_index, digest);
         }
         true
     }
@@ -364,7 +367,7 @@ impl World {
                     process.status,
                     process.member.raft_node().peers()
                 ),
-                None => format!("down, gone {}", self.removed_members.contains(id)),
+                None => format!("down, removed: {}", self.removed_members.contains(id)),
             };
             report += &format!("\n  {id}: {description}");
         }

@@ -185,7 +185,10 @@ fn run_input(input: &[u8]) -> u64 {
 /// Checks that reading and opening the WAL at `start_snapshot` agree, that a failed open leaves the
 /// files unchanged, and that an opened WAL can be appended to and reopened. Returns the number of
 /// entries.
-fn check_read_and_reopen(disk: &SimDisk, start_snapshot: &SnapshotRecord) -> Result<usize, WalError> {
+fn check_read_and_reopen(
+    disk: &SimDisk,
+    start_snapshot: &SnapshotRecord,
+) -> Result<usize, WalError> {
     let disk = disk.copy();
     let dir = Path::new(WAL_DIR);
     let read_result = read(&disk, dir, start_snapshot);

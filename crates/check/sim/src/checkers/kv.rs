@@ -11,7 +11,7 @@ use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind};
 use mainstay_types::{KeyRange, MemberId};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::request_op::Request as Action;
+use pb::request_op::Request as TxnOp;
 use pb::response_op::Response;
 
 use crate::ops::{OpId, PendingOperation, ReadError};
@@ -114,7 +114,7 @@ impl KvModel {
         let id = request.id;
         let mut txn = PendingRevision { changes: Vec::new(), revision: self.revision + 1 };
         let mut revoked_lease = None;
-        let outcome = if !self.alarms.is_empty() && needs_space(&request) {
+        let outcome = if !self.alarms.is_empty() && is_blocked_by_nospace_alarm(&request) {
             // Simulated databases never reach their quota, so the alarm means a full disk.
             Err(ApplyError::DiskFull)
         } else if let Some(alarm) = request.alarm {
@@ -132,9 +132,9 @@ impl KvModel {
         } else if let Some(request) = request.compaction {
             self.compact(request.revision).map(ApplyReply::Compaction)
         } else if let Some(grant) = request.lease_grant {
-            self.grant(grant).map(ApplyReply::LeaseGrant)
+            self.grant_lease(grant).map(ApplyReply::LeaseGrant)
         } else if let Some(revoke) = request.lease_revoke {
-            let result = self.revoke(&mut txn, revoke.id);
+            let result = self.revoke_lease(&mut txn, revoke.id);
             revoked_lease = result.is_ok().then_some(revoke.id);
             result.map(ApplyReply::LeaseRevoke)
         } else {
@@ -146,7 +146,7 @@ impl KvModel {
             self.changes.push(txn.changes);
         }
 
-        let outcome = outcome.map(|reply| with_header(reply, self.revision));
+        let outcome = outcome.map(|reply| with_revision_header(reply, self.revision));
         self.outcomes.insert(id, outcome);
         let checkpoints = request.lease_checkpoint.unwrap_or_default().checkpoints;
         Some(EntryEffects { id, revoked_lease, checkpoints })
@@ -176,7 +176,7 @@ impl KvModel {
             keys.insert(put.key.clone());
         }
 
-        self.write(txn, put.key.clone(), Some(kv), prev.clone());
+        self.record_key_change(txn, put.key.clone(), Some(kv), prev.clone());
         Ok(pb::PutResponse { header: None, prev_kv: prev.filter(|_| put.prev_kv) })
     }
 
@@ -189,7 +189,7 @@ impl KvModel {
         let deleted_kvs = self.range_at(&range, txn.revision);
         for kv in &deleted_kvs {
             self.detach_from_lease(Some(kv));
-            self.write(txn, kv.key.clone(), None, Some(kv.clone()));
+            self.record_key_change(txn, kv.key.clone(), None, Some(kv.clone()));
         }
 
         let deleted_count = deleted_kvs.len() as i64;
@@ -203,11 +203,11 @@ impl KvModel {
         request: &pb::TxnRequest,
     ) -> Result<pb::TxnResponse, ApplyError> {
         let succeeded = request.compare.iter().all(|compare| self.evaluate_compare(compare));
-        let actions = if succeeded { &request.success } else { &request.failure };
+        let txn_ops = if succeeded { &request.success } else { &request.failure };
 
         // Validate all puts first, so that a failed transaction changes nothing.
-        for action in actions {
-            if let Some(Action::RequestPut(put)) = &action.request
+        for txn_op in txn_ops {
+            if let Some(TxnOp::RequestPut(put)) = &txn_op.request
                 && put.lease != 0
                 && !self.leases.contains_key(&put.lease)
             {
@@ -216,17 +216,17 @@ impl KvModel {
         }
 
         let mut responses = Vec::new();
-        for action in actions {
-            let response = match action.request.as_ref().expect("every txn operation has a request")
+        for txn_op in txn_ops {
+            let response = match txn_op.request.as_ref().expect("every txn operation has a request")
             {
-                Action::RequestPut(put) => Response::ResponsePut(self.put(txn, put)?),
-                Action::RequestDeleteRange(delete) => {
+                TxnOp::RequestPut(put) => Response::ResponsePut(self.put(txn, put)?),
+                TxnOp::RequestDeleteRange(delete) => {
                     Response::ResponseDeleteRange(self.delete(txn, delete))
                 }
-                Action::RequestRange(range) => {
-                    Response::ResponseRange(self.read(range, txn.revision))
+                TxnOp::RequestRange(range) => {
+                    Response::ResponseRange(self.range_response(range, txn.revision))
                 }
-                Action::RequestTxn(_) => unreachable!("clients send no nested transactions"),
+                TxnOp::RequestTxn(_) => unreachable!("clients send no nested transactions"),
             };
             responses.push(pb::ResponseOp { response: Some(response) });
         }
@@ -275,7 +275,7 @@ impl KvModel {
         Ok(pb::CompactionResponse { header: None })
     }
 
-    fn grant(
+    fn grant_lease(
         &mut self,
         grant: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, ApplyError> {
@@ -288,7 +288,7 @@ impl KvModel {
         Ok(pb::LeaseGrantResponse { id: grant.id, ttl, ..Default::default() })
     }
 
-    fn revoke(
+    fn revoke_lease(
         &mut self,
         txn: &mut PendingRevision,
         lease: i64,
@@ -296,7 +296,7 @@ impl KvModel {
         let keys = self.leases.remove(&lease).ok_or(ApplyError::LeaseNotFound)?;
         for key in keys {
             let prev = self.current_kv(&key);
-            self.write(txn, key, None, prev);
+            self.record_key_change(txn, key, None, prev);
         }
         Ok(pb::LeaseRevokeResponse { header: None })
     }
@@ -309,7 +309,7 @@ impl KvModel {
         }
     }
 
-    fn write(
+    fn record_key_change(
         &mut self,
         txn: &mut PendingRevision,
         key: Bytes,
@@ -346,7 +346,7 @@ impl KvModel {
             .collect()
     }
 
-    fn read(&self, request: &pb::RangeRequest, revision: i64) -> pb::RangeResponse {
+    fn range_response(&self, request: &pb::RangeRequest, revision: i64) -> pb::RangeResponse {
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let mut kvs = self.range_at(&range, revision);
         let count = kvs.len() as i64;
@@ -365,7 +365,7 @@ impl KvModel {
     }
 
     /// Checks the reply to an applied request, and returns its revision.
-    pub(crate) fn check_outcome(
+    pub(crate) fn check_write_reply(
         &mut self,
         id: OpId,
         op: &PendingOperation,
@@ -373,12 +373,12 @@ impl KvModel {
     ) -> Option<i64> {
         let expected = self.outcomes.remove(&id).expect("an acknowledged request was applied");
         let actual = actual.clone().map(without_inner_headers);
-        assert_eq!(actual, expected, "{} answers request {id} otherwise than it must", op.node);
+        assert_eq!(actual, expected, "{} sent a wrong reply to request {id}", op.node);
 
         let revision = actual.as_ref().ok().and_then(reply_revision)?;
         assert!(
             revision >= op.revision_min,
-            "request {id} is answered with revision {revision}; before it was asked, {} was seen",
+            "request {id} returned revision {revision}, but a client had already seen {}",
             op.revision_min
         );
         Some(revision)
@@ -398,7 +398,7 @@ impl KvModel {
             Err(ReadError::Compacted) => {
                 assert!(
                     request.revision < self.compact_revision,
-                    "{member} takes a revision for compacted"
+                    "{member} wrongly reports a revision as compacted"
                 );
                 return None;
             }
@@ -406,16 +406,19 @@ impl KvModel {
                 let is_known_revision = request.revision <= op.revision_min;
                 assert!(
                     serializable || !is_known_revision,
-                    "{member} takes a revision for the future"
+                    "{member} reports an existing revision as a future revision"
                 );
                 return None;
             }
         };
 
-        assert!(reply.revision <= self.revision, "{member} answers from the future");
+        assert!(
+            reply.revision <= self.revision,
+            "{member} returned a revision that does not exist yet"
+        );
         assert!(
             serializable || reply.revision >= op.revision_min,
-            "stale: {member} answers a linearizable read at {}; before it was asked, {} was seen",
+            "{member} served a linearizable read at revision {}, but a client had already seen {}",
             reply.revision,
             op.revision_min
         );
@@ -431,7 +434,7 @@ impl KvModel {
         reply: &RangeReply,
     ) {
         let revision = if request.revision > 0 { request.revision } else { reply.revision };
-        let expected = self.read(request, revision);
+        let expected = self.range_response(request, revision);
         let kvs: Vec<KeyValue> = reply
             .kvs
             .iter()
@@ -440,14 +443,11 @@ impl KvModel {
             })
             .collect();
 
-        assert_eq!(
-            kvs, expected.kvs,
-            "{member} answers a read at {revision} otherwise than it must"
-        );
+        assert_eq!(kvs, expected.kvs, "{member} returned wrong key-values at revision {revision}");
         assert_eq!(
             (reply.count, reply.more),
             (expected.count, expected.more),
-            "{member}: count of a read at {revision}"
+            "{member} returned a wrong count at revision {revision}"
         );
     }
 }
@@ -459,7 +459,7 @@ struct PendingRevision {
 }
 
 /// Returns whether the model can predict the reply to this kind of request.
-pub(crate) fn predicts_reply(request: &pb::InternalRaftRequest) -> bool {
+pub(crate) fn can_predict_reply(request: &pb::InternalRaftRequest) -> bool {
     let pb::InternalRaftRequest { put, delete_range, txn, compaction, .. } = request;
     let is_kv_request =
         put.is_some() || delete_range.is_some() || txn.is_some() || compaction.is_some();
@@ -467,14 +467,14 @@ pub(crate) fn predicts_reply(request: &pb::InternalRaftRequest) -> bool {
 }
 
 /// Returns whether the request is rejected while a NOSPACE alarm is active (semantics 9.5).
-fn needs_space(request: &pb::InternalRaftRequest) -> bool {
-    let mut actions = request.txn.iter().flat_map(|txn| txn.success.iter().chain(&txn.failure));
+fn is_blocked_by_nospace_alarm(request: &pb::InternalRaftRequest) -> bool {
+    let mut txn_ops = request.txn.iter().flat_map(|txn| txn.success.iter().chain(&txn.failure));
     request.put.is_some()
         || request.lease_grant.is_some()
-        || actions.any(|action| matches!(action.request, Some(Action::RequestPut(_))))
+        || txn_ops.any(|txn_op| matches!(txn_op.request, Some(TxnOp::RequestPut(_))))
 }
 
-fn with_header(reply: ApplyReply, revision: i64) -> ApplyReply {
+fn with_revision_header(reply: ApplyReply, revision: i64) -> ApplyReply {
     let header = Some(pb::ResponseHeader { revision, ..Default::default() });
     match reply {
         ApplyReply::Put(response) => ApplyReply::Put(pb::PutResponse { header, ..response }),

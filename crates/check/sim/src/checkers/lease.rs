@@ -1,5 +1,8 @@
 //! Checks that no lease expires before its promised time, or while its leader could have renewed
 //! it. The recovery check in `world.rs` verifies that all leases expire eventually.
+//!
+//! Each acknowledged grant or renewal *promises* the client that the lease lasts for its TTL. A
+//! lease *checkpoint* is a log entry with the remaining TTL, from which a new leader counts down.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +24,8 @@ struct LeasePromise {
 }
 
 impl LeasePromise {
-    /// Returns how much too early the lease may expire, given that clocks drift by up to 5%.
-    fn margin(&self) -> Time {
+    /// Returns how long before `valid_until` the lease may expire, since clocks drift by up to 5%.
+    fn clock_drift_margin(&self) -> Time {
         self.ttl / 15 + 100 * MS
     }
 }
@@ -31,7 +34,8 @@ impl LeasePromise {
 #[derive(Default)]
 pub(crate) struct LeaseChecker {
     promises: BTreeMap<i64, LeasePromise>,
-    /// Leases whose checkpoint is shorter than their promise, with the commit index at that time.
+    /// Leases whose checkpointed TTL would end before the promised time, each with the commit index
+    /// at the moment when the checkpoint was applied.
     short_checkpoints: BTreeMap<i64, Index>,
     /// Number of leases that expired, as opposed to being revoked by a client.
     pub(crate) expired_count: u64,
@@ -45,7 +49,7 @@ impl LeaseChecker {
         self.promises.entry(lease).or_insert(placeholder).is_revoke_requested = true;
     }
 
-    /// Records the promise that a successful grant makes. Ignores all other replies.
+    /// Records the lifetime that a successful lease grant guarantees. Ignores all other replies.
     pub(crate) fn handle_reply(
         &mut self,
         op: &PendingOperation,
@@ -79,7 +83,7 @@ impl LeaseChecker {
     /// for its full TTL, even if a stalled thread keeps the leader from responding.
     pub(crate) fn record_renewal_at_leader(&mut self, lease: i64, now: Time) {
         if let Some(promise) = self.promises.get_mut(&lease)
-            && now + promise.margin() < promise.valid_until
+            && now + promise.clock_drift_margin() < promise.valid_until
         {
             promise.valid_until = promise.valid_until.max(now + promise.ttl);
         }
@@ -89,16 +93,16 @@ impl LeaseChecker {
     /// not count against a lease, because its holder may not have reached any other member either.
     pub(crate) fn record_leader_unavailable(&mut self, start: Time, now: Time) {
         for promise in self.promises.values_mut() {
-            if start + promise.margin() < promise.valid_until {
+            if start + promise.clock_drift_margin() < promise.valid_until {
                 let extended_expiry = (promise.valid_until + now - start).min(now + promise.ttl);
                 promise.valid_until = promise.valid_until.max(extended_expiry);
             }
         }
     }
 
-    /// Records an applied checkpoint while the log is committed up to `commit`. A leader elected
-    /// now would apply all of those entries and count down from the last checkpoint among them.
-    pub(crate) fn record_checkpoint(
+    /// Records that a lease checkpoint was applied while the log was committed up to `commit`. A
+    /// leader elected now would apply the log up to there and count down from the last checkpoint.
+    pub(crate) fn record_lease_checkpoint(
         &mut self,
         lease: i64,
         remaining_secs: i64,
@@ -109,27 +113,31 @@ impl LeaseChecker {
         let Some(promise) = self.promises.get(&lease).filter(|_| remaining_secs > 0) else {
             return;
         };
-        if promise.valid_until > now + remaining_secs as Time * SECOND + promise.margin() {
+        if promise.valid_until
+            > now + remaining_secs as Time * SECOND + promise.clock_drift_margin()
+        {
             self.short_checkpoints.insert(lease, commit);
         }
     }
 
-    /// Checks, after the entry at `index`, that every checkpoint that would break a promise is
-    /// superseded by an entry that was already committed when the checkpoint was applied.
-    pub(crate) fn check_short_checkpoints(&self, index: Index) {
+    /// Checks, after the entry at `index`, that no lease checkpoint can end a lease too early.
+    ///
+    /// A checkpoint whose TTL is too short is harmless only if a later one replaces it, and if that
+    /// later one was already committed when the short one was applied.
+    pub(crate) fn check_no_checkpoint_shortens_lease(&self, index: Index) {
         for (lease, commit) in &self.short_checkpoints {
-            assert!(index < *commit, "a checkpoint would end lease {lease} before its time");
+            assert!(index < *commit, "a checkpoint would expire lease {lease} too early");
         }
     }
 
     /// Checks that "lease not found" is a valid response to a renewal sent at `invoked_at`.
-    pub(crate) fn check_not_found(&self, lease: i64, invoked_at: Time, now: Time) {
+    pub(crate) fn check_lease_not_found_reply(&self, lease: i64, invoked_at: Time, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };
-        let must_exist =
-            promise.granted_at <= invoked_at && now + promise.margin() < promise.valid_until;
+        let must_exist = promise.granted_at <= invoked_at
+            && now + promise.clock_drift_margin() < promise.valid_until;
         assert!(
             !must_exist || promise.is_revoke_requested,
-            "lease {lease} is not found before its time"
+            "lease {lease} is reported as missing before its TTL has elapsed"
         );
     }
 
@@ -145,8 +153,8 @@ impl LeaseChecker {
 
         let remaining_time = promise.valid_until.saturating_sub(now);
         assert!(
-            promise.is_revoke_requested || remaining_time <= promise.margin(),
-            "lease {lease} ends {remaining_time} us before its time ({} us)",
+            promise.is_revoke_requested || remaining_time <= promise.clock_drift_margin(),
+            "lease {lease} expired {remaining_time} us too early (TTL {} us)",
             promise.ttl
         );
     }

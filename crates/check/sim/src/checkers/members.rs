@@ -1,5 +1,8 @@
-//! Checks that Raft uses the voters that the log defines, and that a restarted member still knows
-//! that its applied configuration changes and its last write before a pause are committed.
+//! Checks that Raft uses the voters that the log defines, and that a member's commit index does not
+//! fall back too far in a restart.
+//!
+//! The commit index is synced lazily. After a restart it must still cover every configuration
+//! change that the member applied, and every write that was followed by a *pause* without writes.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,7 +17,8 @@ pub(crate) struct MembershipChecker {
     configurations: BTreeMap<Index, ConfState>,
     /// Index of the last configuration change that each member has applied.
     last_applied_change: BTreeMap<MemberId, Index>,
-    /// Index of each member's last write before a pause that was long enough to sync its commit.
+    /// Index of each member's last write after which it was idle long enough to sync the commit
+    /// index.
     last_write_before_pause: BTreeMap<MemberId, Index>,
     /// Entries that each member has committed as a leader.
     commits_by_leader: BTreeMap<MemberId, Vec<RangeInclusive<Index>>>,
@@ -51,7 +55,7 @@ impl MembershipChecker {
         let Some((_, expected)) = self.configurations.range(..=index).next_back() else { return };
         assert!(
             raft_conf.is_equivalent(expected),
-            "{id} counts {raft_conf:?} at {index}, where the members are {expected:?}"
+            "Raft on {id} uses {raft_conf:?} at index {index}, expected {expected:?}"
         );
     }
 
@@ -61,7 +65,7 @@ impl MembershipChecker {
         let Some((_, expected)) = self.configurations.range(..=index).next_back() else { return };
         assert!(
             row.is_equivalent(expected),
-            "{id} stores the voters {:?} at {index}, where they are {:?}",
+            "{id} stores the voters {:?} at index {index}, expected {:?}",
             row.voters,
             expected.voters
         );
@@ -71,18 +75,19 @@ impl MembershipChecker {
     /// applied. Otherwise it would fall back to an old configuration, which may have no quorum
     /// because a removed member is gone.
     ///
-    /// The same holds for the writes before a pause, which `--force-new-cluster` would drop.
+    /// The commit index must also cover every write that was followed by an idle period, because
+    /// `--force-new-cluster` drops the entries after the commit index.
     pub(crate) fn check_commit_at_startup(&mut self, id: MemberId, commit: Index, is_intact: bool) {
         let change_index = self.last_applied_change.remove(&id).unwrap_or_default();
         assert!(
             commit >= change_index || !is_intact,
-            "{id} has applied the change at {change_index}, and starts with the commit index {commit}"
+            "{id} applied conf change {change_index}, but restarts with commit index {commit}"
         );
 
         let write_index = self.last_write_before_pause.remove(&id).unwrap_or_default();
         assert!(
             commit >= write_index || !is_intact,
-            "{id} has paused behind the write at {write_index}, and starts with the commit index {commit}"
+            "{id} was idle after write {write_index}, but restarts with commit index {commit}"
         );
     }
 

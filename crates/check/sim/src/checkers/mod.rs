@@ -2,11 +2,11 @@
 
 pub(crate) mod kv;
 pub(crate) mod lease;
-pub(crate) mod linear;
+pub(crate) mod linearizability;
 pub(crate) mod members;
-pub(crate) mod progress;
 pub(crate) mod raft;
 pub(crate) mod watch;
+pub(crate) mod watch_progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub(crate) struct Checkers {
 
 impl Checkers {
     /// Records that a member refused a proposal, which must therefore never be applied.
-    pub(crate) fn record_refused(&mut self, op: OpId) {
+    pub(crate) fn record_refused_proposal(&mut self, op: OpId) {
         let Some(&id) = self.request_ids.get(&op) else { return };
         assert!(!self.applied_ids.contains(&id), "request {op} is refused and was applied");
         self.refused_ids.insert(id);
@@ -42,7 +42,7 @@ impl Checkers {
 
     /// Records that the caller of a proposal gave up while it was waiting for a leader. Such a
     /// proposal must never be applied.
-    pub(crate) fn record_abandoned(&mut self, id: u64) {
+    pub(crate) fn record_abandoned_proposal(&mut self, id: u64) {
         self.abandoned_ids.insert(id);
     }
 
@@ -61,27 +61,32 @@ impl Checkers {
 
         let Some(effects) = self.kv.apply(entry) else { return };
         if effects.id != 0 {
-            let is_new = self.applied_ids.insert(effects.id);
-            assert!(is_new, "request {} is applied twice", effects.id);
+            let is_first_application = self.applied_ids.insert(effects.id);
+            assert!(is_first_application, "request {} is applied twice", effects.id);
             assert!(!self.refused_ids.contains(&effects.id), "request {} was refused", effects.id);
             assert!(
                 !self.abandoned_ids.contains(&effects.id),
-                "request {} outlives its caller",
+                "request {} was applied after its caller gave up",
                 effects.id
             );
         }
 
         let commit = self.raft.commit_index().max(commit);
         for checkpoint in effects.checkpoints {
-            self.leases.record_checkpoint(checkpoint.id, checkpoint.remaining_ttl, now, commit);
+            self.leases.record_lease_checkpoint(
+                checkpoint.id,
+                checkpoint.remaining_ttl,
+                now,
+                commit,
+            );
         }
-        self.leases.check_short_checkpoints(entry.index);
+        self.leases.check_no_checkpoint_shortens_lease(entry.index);
         if let Some(lease) = effects.revoked_lease {
             self.leases.check_revocation(lease, now);
         }
     }
 
-    /// Checks a reply that a client received against the model and the lease promises.
+    /// Checks a reply that a client received against the model and the guaranteed lease lifetimes.
     pub(crate) fn check_reply(
         &mut self,
         id: OpId,
@@ -92,9 +97,9 @@ impl Checkers {
     ) {
         let revision = match (reply, &op.operation) {
             (ClientReply::Applied(outcome), Operation::Propose(request))
-                if kv::predicts_reply(request) =>
+                if kv::can_predict_reply(request) =>
             {
-                let revision = self.kv.check_outcome(self.request_ids[&id], op, outcome);
+                let revision = self.kv.check_write_reply(self.request_ids[&id], op, outcome);
                 self.leases.handle_reply(op, outcome, now);
                 revision
             }
@@ -106,7 +111,7 @@ impl Checkers {
                 None
             }
             (ClientReply::LeaseNotFound, Operation::KeepAlive(lease)) => {
-                self.leases.check_not_found(*lease, op.invoked_at, now);
+                self.leases.check_lease_not_found_reply(*lease, op.invoked_at, now);
                 None
             }
             _ => None,

@@ -33,12 +33,14 @@ pub(crate) struct RaftChecker {
     logged_entries: Vec<Vec<LoggedEntry>>,
     commit_records: Vec<Option<CommitRecord>>,
     applied_entries: Vec<Entry>,
-    batches: Vec<Option<Batch>>,
-    digests: BTreeMap<Index, (MemberId, u64)>,
+    row_batches: Vec<Option<Batch>>,
+    /// For each applied index, the first member that reported a digest of its state, and the
+    /// digest.
+    state_digests: BTreeMap<Index, (MemberId, u64)>,
 }
 
 /// Converts a log index, which starts at 1, to a position in a vector.
-fn slot_of(index: Index) -> usize {
+fn log_index_to_position(index: Index) -> usize {
     (index.0 - 1) as usize
 }
 
@@ -51,8 +53,8 @@ impl RaftChecker {
             assert_eq!(previous_leader, status.id, "two leaders in term {}", status.term);
         }
 
-        for (slot, record) in self.commit_records.iter().enumerate() {
-            let index = Index(slot as u64 + 1);
+        for (position, record) in self.commit_records.iter().enumerate() {
+            let index = Index(position as u64 + 1);
             let Some(record) = record.filter(|record| record.reported_in_term < status.term) else {
                 continue;
             };
@@ -71,7 +73,7 @@ impl RaftChecker {
             let term = raft.entry_term(index);
             assert!(
                 term == Some(record.term),
-                "{} leads term {} with entry {index} of term {term:?}; committed is that of {}",
+                "{} leads term {} with entry {index} of term {term:?}; the committed entry has term {}",
                 status.id,
                 status.term,
                 record.term
@@ -88,13 +90,14 @@ impl RaftChecker {
         entries: &[Entry],
     ) {
         for entry in entries {
-            let slot = slot_of(entry.index);
-            if self.logged_entries.len() <= slot {
-                self.logged_entries.resize_with(slot + 1, Vec::new);
+            let position = log_index_to_position(entry.index);
+            if self.logged_entries.len() <= position {
+                self.logged_entries.resize_with(position + 1, Vec::new);
             }
 
-            let record =
-                self.logged_entries[slot].iter_mut().find(|record| record.entry.term == entry.term);
+            let record = self.logged_entries[position]
+                .iter_mut()
+                .find(|record| record.entry.term == entry.term);
             match record {
                 Some(record) => {
                     let first_member = record.member;
@@ -105,12 +108,12 @@ impl RaftChecker {
                     if let (Some(expected), Some(actual)) = (record.prev_term, prev_term) {
                         assert_eq!(
                             expected, actual,
-                            "{first_member} and {member} part before entry {} of term {}",
+                            "{first_member} and {member} diverge before entry {} of term {}",
                             entry.index, entry.term
                         );
                     }
                 }
-                None => self.logged_entries[slot].push(LoggedEntry {
+                None => self.logged_entries[position].push(LoggedEntry {
                     entry: entry.clone(),
                     prev_term,
                     member,
@@ -139,11 +142,11 @@ impl RaftChecker {
 
         for index in (previous_commit.0 + 1..=status.commit.0).map(Index) {
             let Some(term) = raft.entry_term(index) else { continue };
-            match &mut self.commit_records[slot_of(index)] {
+            match &mut self.commit_records[log_index_to_position(index)] {
                 Some(record) => {
                     assert!(
                         record.term == term,
-                        "{} commits entry {index} of term {term}; another committed that of {}",
+                        "{} commits entry {index} of term {term}; another member committed term {}",
                         status.id,
                         record.term
                     );
@@ -159,31 +162,36 @@ impl RaftChecker {
     /// Checks state machine safety: all members apply the same entry at an index. Returns whether
     /// this member is the first to apply it.
     pub(crate) fn check_applied_entry(&mut self, member: MemberId, entry: &Entry) -> bool {
-        let slot = slot_of(entry.index);
-        if let Some(expected) = self.applied_entries.get(slot) {
-            assert_eq!(expected, entry, "{member} applies another entry than the others");
+        let position = log_index_to_position(entry.index);
+        if let Some(expected) = self.applied_entries.get(position) {
+            assert_eq!(expected, entry, "{member} applies a different entry than its peers");
             return false;
         }
 
-        assert_eq!(slot, self.applied_entries.len(), "{member} applies {} too early", entry.index);
+        assert_eq!(
+            position,
+            self.applied_entries.len(),
+            "{member} applies {} too early",
+            entry.index
+        );
         self.applied_entries.push(entry.clone());
-        self.batches.push(None);
+        self.row_batches.push(None);
         true
     }
 
     /// Checks that an entry writes the same rows on all members.
-    pub(crate) fn check_batch(&mut self, member: MemberId, index: Index, batch: &Batch) {
-        match &mut self.batches[slot_of(index)] {
+    pub(crate) fn check_written_rows(&mut self, member: MemberId, index: Index, batch: &Batch) {
+        match &mut self.row_batches[log_index_to_position(index)] {
             Some(expected) => {
-                assert_eq!(expected, batch, "{member} writes other rows for entry {index}")
+                assert_eq!(expected, batch, "{member} writes different rows for entry {index}")
             }
             empty_slot => *empty_slot = Some(batch.clone()),
         }
     }
 
     /// Checks that all members have the same state at the same applied index.
-    pub(crate) fn check_digest(&mut self, member: MemberId, index: Index, digest: u64) {
-        let (first_member, expected) = *self.digests.entry(index).or_insert((member, digest));
+    pub(crate) fn check_state_digest(&mut self, member: MemberId, index: Index, digest: u64) {
+        let (first_member, expected) = *self.state_digests.entry(index).or_insert((member, digest));
         assert_eq!(
             expected, digest,
             "{first_member} and {member} differ in their state at {index}"

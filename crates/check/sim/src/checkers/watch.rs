@@ -18,7 +18,7 @@ pub(crate) struct WatchChecker {
 
 /// State of a watch stream after a response.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum StreamState {
+pub(crate) enum WatchStreamState {
     Open,
     /// The watch was canceled and must be created again.
     Canceled,
@@ -30,39 +30,39 @@ impl WatchChecker {
         model: &KvModel,
         member: MemberId,
         response: &WatchReply,
-    ) -> StreamState {
+    ) -> WatchStreamState {
         match &response.body {
             WatchResponseBody::Created => {
                 if self.next_revision == 0 {
                     self.next_revision = response.revision + 1;
                 }
-                StreamState::Open
+                WatchStreamState::Open
             }
             WatchResponseBody::Events(events) => {
                 let events: Vec<mvccpb::Event> =
                     events.as_slice().iter().map(decode_event).collect();
                 self.check_events(model, member, response.revision, &events);
-                StreamState::Open
+                WatchStreamState::Open
             }
             WatchResponseBody::Progress => {
-                self.check_nothing_missed(
+                self.check_no_events_missed(
                     model,
                     member,
                     response.revision,
                     "a progress notification",
                 );
                 self.next_revision = self.next_revision.max(response.revision + 1);
-                StreamState::Open
+                WatchStreamState::Open
             }
             WatchResponseBody::Compacted(revision) => {
                 let next_revision = self.next_revision;
                 assert!(
                     next_revision < *revision,
-                    "{member} cancels a watcher at {next_revision}, compacted is {revision}"
+                    "{member} cancels a watcher at {next_revision}, but compacted only {revision}"
                 );
                 assert!(*revision <= model.compact_revision(), "nobody compacted at {revision}");
                 self.next_revision = *revision;
-                StreamState::Canceled
+                WatchStreamState::Canceled
             }
             WatchResponseBody::Canceled
             | WatchResponseBody::Refused(_)
@@ -92,7 +92,7 @@ impl WatchChecker {
                 revision <= header_revision,
                 "{member} sends {revision} under a header of {header_revision}"
             );
-            self.check_nothing_missed(model, member, revision - 1, "an event");
+            self.check_no_events_missed(model, member, revision - 1, "an event");
 
             for change in
                 model.changes(revision).iter().filter(|change| self.range.contains(&change.key))
@@ -107,31 +107,34 @@ impl WatchChecker {
 
             let next_kv = events.peek().and_then(|event| event.kv.as_ref());
             let has_extra_event = next_kv.is_some_and(|kv| kv.mod_revision == revision);
-            assert!(!has_extra_event, "{member} sends more than there is of revision {revision}");
+            assert!(!has_extra_event, "{member} sends an extra event for revision {revision}");
         }
     }
 
     fn check_event(&self, member: MemberId, change: &KeyChange, event: &mvccpb::Event) {
-        assert_eq!(event.kv.as_ref(), Some(&change.kv), "{member} sends another event");
+        assert_eq!(event.kv.as_ref(), Some(&change.kv), "{member} sends a wrong event");
         let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
-        assert_eq!(is_delete, change.is_delete, "{member} sends another event");
+        assert_eq!(is_delete, change.is_delete, "{member} sends a wrong event");
 
         // The previous value is missing if it was compacted.
         if let Some(prev_kv) = &event.prev_kv {
-            assert!(self.prev_kv, "{member} sends a value that nobody asked for");
-            assert_eq!(Some(prev_kv), change.prev.as_ref(), "{member} sends another value before");
+            assert!(self.prev_kv, "{member} sends a prev_kv that was not requested");
+            assert_eq!(Some(prev_kv), change.prev.as_ref(), "{member} sends a wrong prev_kv");
         }
     }
 
     /// Checks that the client has received all events of its range up to `revision`.
-    pub(crate) fn check_nothing_missed(
+    pub(crate) fn check_no_events_missed(
         &self,
         model: &KvModel,
         member: MemberId,
         revision: i64,
         response_kind: &str,
     ) {
-        assert!(revision <= model.revision(), "{member} sends {response_kind} of the future");
+        assert!(
+            revision <= model.revision(),
+            "{member} sends {response_kind} for a future revision"
+        );
         for skipped_revision in self.next_revision.max(2)..=revision {
             let missed_change = model
                 .changes(skipped_revision)

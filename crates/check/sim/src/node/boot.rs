@@ -22,8 +22,8 @@ use super::observer::RuntimeObserver;
 use super::paths::{DATA_DIR, snap_dir, wal_dir};
 use super::planted::{self, PlantedBug};
 use super::scheduler::SimThread;
-use super::service::ServerState;
-use super::{ExitReason, Node, NodeEvent, RunningNode, defrag, lists};
+use super::server_state::ServerState;
+use super::{ExitReason, Node, NodeEvent, RunningNode, chunked_ranges, defrag};
 use crate::bug::Bug;
 use crate::ctx::SimContext;
 use crate::plan::{RunPlan, SECOND};
@@ -70,7 +70,7 @@ struct SimBootHooks<'a> {
 /// Checks that the snapshot from which the log continues has its `.snap` file. Mainstay starts
 /// without the file, but etcd 3.5 and 3.6 do not (disk.md 3).
 fn check_snap_file(disk: &dyn Disk, snapshot_index: Index) {
-    // The power may fail during the boot.
+    // Skip the check if a simulated power failure has made the disk unreadable.
     let Ok(names) = disk.list(&snap_dir()) else { return };
     let suffix = format!("-{:016x}.snap", snapshot_index.0);
     let was_written = names.iter().any(|name| name.ends_with(&suffix) || name.contains(".broken"));
@@ -81,8 +81,8 @@ fn check_snap_file(disk: &dyn Disk, snapshot_index: Index) {
 }
 
 /// Checks that the key index and free pages loaded from a checkpoint match a full database scan.
-fn check_index_checkpoint(machine: &StateMachine) -> anyhow::Result<()> {
-    let view = machine.view();
+fn check_index_checkpoint(state_machine: &StateMachine) -> anyhow::Result<()> {
+    let view = state_machine.view();
     let mut loader = StoreLoader::default();
     view.rows().for_each_row(i64::MAX, &mut |revision, is_tombstone, value| {
         loader.add_row(revision, is_tombstone, value)
@@ -91,7 +91,7 @@ fn check_index_checkpoint(machine: &StateMachine) -> anyhow::Result<()> {
     let problems = view.rows().reader().check()?;
     assert!(problems.is_empty(), "the page checksums give wrong free pages: {problems:?}");
 
-    let scanned_view = loader.finish(machine.backend())?.store.view();
+    let scanned_view = loader.finish(state_machine.backend())?.store.view();
     let encode_index = |view: &View| {
         let mut bytes = Vec::new();
         let Ok(()) = view.key_index().encode::<Infallible>(usize::MAX, &mut |block| {
@@ -101,21 +101,22 @@ fn check_index_checkpoint(machine: &StateMachine) -> anyhow::Result<()> {
         (view.revision(), bytes)
     };
 
-    // The checkpoint still has the rows that an unfinished compaction has deleted.
-    if !machine.is_compacting() {
+    // Do not compare during a compaction. The index checkpoint then still lists rows that the
+    // compaction has already deleted from the database.
+    if !state_machine.is_compacting() {
         assert!(
             encode_index(&view) == encode_index(&scanned_view),
-            "the checkpoint gives another index than the db"
+            "the checkpointed key index differs from a scan of the database"
         );
     }
     Ok(())
 }
 
 impl BootHooks for SimBootHooks<'_> {
-    fn on_index_checkpoint_loaded(&mut self, machine: &StateMachine) {
+    fn on_index_checkpoint_loaded(&mut self, state_machine: &StateMachine) {
         self.ctx.stats.increment("starts from a checkpoint of the index");
         // Ignore read errors, which a power failure during boot or a flipped bit can cause.
-        let _ = check_index_checkpoint(machine);
+        let _ = check_index_checkpoint(state_machine);
     }
 
     fn adjust_wal_options(&mut self, options: &mut WalOptions) {
@@ -124,7 +125,7 @@ impl BootHooks for SimBootHooks<'_> {
     }
 
     fn adjust_raft_node_config(&mut self, config: &mut RaftNodeConfig) {
-        config.raft.max_size_per_message = self.ctx.plan.message_bytes;
+        config.raft.max_size_per_message = self.ctx.plan.message_bytes_max;
         if self.ctx.has_bug(Bug::BacklogUnbounded) {
             config.raft.max_unapplied_bytes = u64::MAX;
         }
@@ -192,12 +193,12 @@ impl Node {
         let is_intact =
             faults.flipped_bit.is_none() && !faults.has_lost_log_end && !faults.may_be_damaged;
         match boot_runtime(&disk, &self.options, ctx, is_intact) {
-            Ok(boot_state) => {
-                let commit = boot_state.raft_node.status().commit;
-                if !ctx.may_fork {
+            Ok(booted_member) => {
+                let commit = booted_member.raft_node.status().commit;
+                if !ctx.may_history_fork {
                     ctx.checkers.members.check_commit_at_startup(self.id, commit, is_intact);
                 }
-                self.start_process(ctx, boot_state);
+                self.start_process(ctx, booted_member);
             }
             Err(error) => self.handle_failed_boot(ctx, &error.to_string()),
         }
@@ -241,35 +242,35 @@ impl Node {
         ctx.exited_nodes.push((self.id, ExitReason::Disk(message.to_owned())));
     }
 
-    fn start_process(&mut self, ctx: &mut SimContext, boot_state: BootedMember) {
+    fn start_process(&mut self, ctx: &mut SimContext, booted_member: BootedMember) {
         self.boot_count += 1;
         ctx.stats.increment("boots");
         ctx.stats.add("starts on the cache of a failed sync", self.faults.has_sync_failure.into());
-        let process = self.build_process(ctx, boot_state);
+        let process = self.build_process(ctx, booted_member);
         ctx.log(|| {
             format!("{} starts: applied {}, {:?}", self.id, process.applied_index, process.status)
         });
 
         let defrag_delay = ctx.rng.below(defrag::INTERVAL_MAX);
         process.schedule_after(ctx, defrag_delay, NodeEvent::Defrag);
-        let list_delay = ctx.rng.below(lists::INTERVAL_MAX);
-        process.schedule_after(ctx, list_delay, NodeEvent::List);
+        let range_read_delay = ctx.rng.below(chunked_ranges::INTERVAL_MAX);
+        process.schedule_after(ctx, range_read_delay, NodeEvent::List);
         process.schedule_after(ctx, 0, NodeEvent::SetVersion);
 
         let process = self.process.insert(process);
-        if let Err(reason) = process.check_digest(ctx) {
+        if let Err(reason) = process.check_state_digest(ctx) {
             self.exit_with(ctx, reason);
         }
     }
 
-    fn build_process(&self, ctx: &mut SimContext, boot_state: BootedMember) -> RunningNode {
+    fn build_process(&self, ctx: &mut SimContext, booted_member: BootedMember) -> RunningNode {
         let observer = Arc::new(RuntimeObserver {
             observations: Mutex::default(),
             planted_bug: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
             rng: Mutex::new(ctx.rng.fork()),
             features: Arc::clone(&ctx.features),
-            locked_parts: Mutex::default(),
-            round_interval: ctx.plan.round_interval,
+            threads_holding_locks: Mutex::default(),
+            replication_interval_max: ctx.plan.replication_interval_max,
             handle: Mutex::default(),
             last_auth_change: Mutex::default(),
             awaits_leader: false.into(),
@@ -277,7 +278,8 @@ impl Node {
 
         let clock = Arc::new(RuntimeClock::default());
         self.clocks.copy_to(ctx.now(), &clock, ctx.has_bug(Bug::LeasesUseWallClock));
-        // Request IDs are seeded from the wall clock, and the checkers need them to be unique.
+        // Give each boot a distinct wall-clock time. Request IDs are seeded from it, and the
+        // checkers need them to be unique.
         clock.wall.store(ctx.next_id() * SECOND, Ordering::Relaxed);
         let environment = MemberEnvironment {
             disk: Arc::new(self.disk.clone()),
@@ -287,15 +289,15 @@ impl Node {
             seed: self.id.0,
         };
 
-        // The simulated network carries no database for a repair, so the operator replaces the
-        // member.
+        // Disable repair from peers, because the simulator does not model that database transfer.
+        // The operator replaces a damaged member instead.
         let mut options = RuntimeOptions { repair_from_peers: false, ..self.options.clone() };
         options.defers_lease_countdown = !ctx.has_bug(Bug::CountdownDuringStart);
-        let status = boot_state.raft_node.status();
-        let applied_index = boot_state.applied_index;
-        let unapplied_bytes = boot_state.raft_node.memory_usage().unapplied;
+        let status = booted_member.raft_node.status();
+        let applied_index = booted_member.applied_index;
+        let unapplied_bytes = booted_member.raft_node.memory_usage().unapplied;
 
-        let (member, parts) = SimulatedMember::new(options, environment, boot_state);
+        let (member, parts) = SimulatedMember::new(options, environment, booted_member);
         *observer.handle.lock() = Some(member.handle.clone());
         if ctx.has_bug(Bug::CountdownDuringStart) {
             member.handle.start_lease_countdown();
@@ -324,13 +326,13 @@ impl Node {
             space: member.disk_space_status(),
             is_last_commit_complete: false,
             write_pause: Default::default(),
-            service: ServerState::default(),
+            server: ServerState::default(),
             snapshots: Default::default(),
             proposals: Default::default(),
             needs_conf_check: true,
             unapplied_bytes,
             log_bytes: 0,
-            overlay_bytes: 0,
+            buffered_row_bytes: 0,
             was_db_full: false,
             checked_commit: Index(0),
             last_leader_term: Default::default(),
@@ -347,27 +349,32 @@ fn boot_runtime(
     is_intact: bool,
 ) -> anyhow::Result<BootedMember> {
     let seed = ctx.rng.below(u64::MAX);
-    let replies = std::mem::take(&mut ctx.term_reports);
-    let outdated_row = planted::read_outdated_conf_state(&**disk, ctx);
+    let term_transport = std::mem::take(&mut ctx.term_reports);
+    let outdated_conf_state = planted::read_outdated_conf_state(&**disk, ctx);
     let mut hooks = SimBootHooks { ctx, disk, premature_changes: Vec::new(), is_intact };
 
-    let mut boot_state = if replies.reports.is_empty() {
+    let mut booted_member = if term_transport.reports.is_empty() {
         mainstay_member_runtime::boot(disk, options, seed, &mut hooks)?
     } else {
-        let (boot_state, repairs) =
-            mainstay_member_runtime::boot_with_repair(disk, options, &*replies, seed, &mut hooks)?;
+        let (booted_member, repairs) = mainstay_member_runtime::boot_with_repair(
+            disk,
+            options,
+            &*term_transport,
+            seed,
+            &mut hooks,
+        )?;
         hooks.ctx.stats.add("logs begun anew without their end", repairs.logs);
-        boot_state
+        booted_member
     };
 
-    if let Some(row) = outdated_row {
-        planted::revert_conf_state(&boot_state, row);
+    if let Some(row) = outdated_conf_state {
+        planted::revert_conf_state(&booted_member, row);
     }
 
     let unapplied_changes =
-        hooks.premature_changes.iter().filter(|entry| entry.index > boot_state.applied_index);
+        hooks.premature_changes.iter().filter(|entry| entry.index > booted_member.applied_index);
     for change in unapplied_changes.filter_map(planted::conf_change_input) {
-        boot_state.raft_node.feed(change);
+        booted_member.raft_node.feed(change);
     }
-    Ok(boot_state)
+    Ok(booted_member)
 }

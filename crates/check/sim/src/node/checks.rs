@@ -39,8 +39,8 @@ impl RunningNode {
                 self.transport_members = members;
                 self.membership = self.handle().membership();
             }
-            // The remaining checks assume a single history.
-            _ if ctx.may_fork => {}
+            // Skip the remaining checks once restored data directories may have forked the log.
+            _ if ctx.may_history_fork => {}
             Observation::Proposed { id, has_leader } => {
                 self.proposals.record_proposed(id, has_leader)
             }
@@ -76,7 +76,7 @@ impl RunningNode {
                 ctx.checkers.check_applied_entry(self.id, &entry, commit, ctx.schedule.now());
                 if let Some(batch) = batch.filter(|_| !self.may_be_damaged) {
                     self.write_pause.record_applied(entry.index, &batch);
-                    ctx.checkers.raft.check_batch(self.id, entry.index, &batch);
+                    ctx.checkers.raft.check_written_rows(self.id, entry.index, &batch);
                 }
             }
             Observation::MemberAdded(member) => ctx.new_members.push(*member),
@@ -85,7 +85,11 @@ impl RunningNode {
             }
             Observation::Digest(..) if self.may_be_damaged => {}
             Observation::Digest(index, digest) => {
-                ctx.checkers.raft.check_digest(self.id, index, digest.map_err(ExitReason::disk)?);
+                ctx.checkers.raft.check_state_digest(
+                    self.id,
+                    index,
+                    digest.map_err(ExitReason::disk)?,
+                );
             }
         }
         Ok(())
@@ -106,17 +110,19 @@ impl RunningNode {
             | E::TwoLeaders(..)
             | E::CommitBeyondLog { .. }
             | E::Diverged { .. }
-            | E::FollowerDiverged(_) => panic!("{} gets nonsense from {sender}: {error}", self.id),
+            | E::FollowerDiverged(_) => {
+                panic!("{} got an invalid message from {sender}: {error}", self.id)
+            }
         }
     }
 
     /// Refreshes the cached Raft status, and checks new commits, configurations and elections.
-    pub(super) fn check_raft(&mut self, ctx: &mut SimContext) {
+    pub(super) fn check_raft_invariants(&mut self, ctx: &mut SimContext) {
         let raft = self.member.raft_node();
         let previous_status = self.status;
         let status = raft.status();
         self.status = status;
-        if ctx.may_fork {
+        if ctx.may_history_fork {
             return;
         }
 
@@ -131,11 +137,12 @@ impl RunningNode {
             self.checked_commit = status.commit;
         }
 
-        // Raft uses the initial members before they are applied.
-        let index = status.applied.max(Index(status.first.0 - 1));
+        // Raft knows all initial members before the entries that add them are applied, so compare
+        // configurations only after those entries.
+        let conf_index = status.applied.max(Index(status.first.0 - 1));
         let needs_conf_check = std::mem::take(&mut self.needs_conf_check);
-        if needs_conf_check && index.0 >= ctx.plan.initial_members as u64 {
-            ctx.checkers.members.check_raft_conf(self.id, index, &raft.conf_state());
+        if needs_conf_check && conf_index.0 >= ctx.plan.initial_member_count as u64 {
+            ctx.checkers.members.check_raft_conf(self.id, conf_index, &raft.conf_state());
         }
 
         if (previous_status.leader, previous_status.term) != (status.leader, status.term) {
@@ -165,7 +172,10 @@ impl RunningNode {
     }
 
     /// Checks the replicated state, and counts the effects of a full disk.
-    pub(super) fn check_state(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
+    pub(super) fn check_replicated_state(
+        &mut self,
+        ctx: &mut SimContext,
+    ) -> Result<(), ExitReason> {
         let features = self.handle().features();
         self.applied_index = self.handle().raft_status().applied;
         ctx.features.lock().insert(self.id, features);
@@ -177,23 +187,24 @@ impl RunningNode {
             ctx.stats.increment("snapshots installed");
             self.snapshots.install_count += 1;
             self.is_last_commit_complete = false;
-            self.check_digest(ctx)?;
+            self.check_state_digest(ctx)?;
         }
 
-        let old_space = std::mem::replace(&mut self.space, self.member.disk_space_status());
+        let old_disk_status = std::mem::replace(&mut self.space, self.member.disk_space_status());
         self.is_last_commit_complete &= !self.space.is_db_full;
-        if old_space != self.space {
-            let new_space = self.space;
+        if old_disk_status != self.space {
+            let new_disk_status = self.space;
             ctx.stats.add(
                 "logs without room",
-                u64::from(new_space.is_log_waiting && !old_space.is_log_waiting),
+                u64::from(new_disk_status.is_log_waiting && !old_disk_status.is_log_waiting),
             );
             ctx.stats.add(
                 "commits without room",
-                u64::from(new_space.is_db_full && !old_space.is_db_full),
+                u64::from(new_disk_status.is_db_full && !old_disk_status.is_db_full),
             );
-            let is_refilled = old_space.is_reserve_used_up && !new_space.is_reserve_used_up;
-            ctx.stats.add("reserves taken back", u64::from(is_refilled));
+            let is_disk_reserve_restored =
+                old_disk_status.is_reserve_used_up && !new_disk_status.is_reserve_used_up;
+            ctx.stats.add("reserves taken back", u64::from(is_disk_reserve_restored));
             self.notify_bug_of_full_disk();
         }
         Ok(())
@@ -201,10 +212,10 @@ impl RunningNode {
 
     /// Checks the `confState` row in the database file. Must be called after a complete commit.
     pub(super) fn check_conf_state_row(&self, ctx: &mut SimContext) {
-        // The power may have failed.
+        // Skip the check if a simulated power failure has made the database unreadable.
         if let Ok(meta) = self.handle().backend().meta()
             && !self.may_be_damaged
-            && !ctx.may_fork
+            && !ctx.may_history_fork
         {
             let row = meta.conf_state.and_then(|json| parse_conf_state(&json));
             ctx.checkers.members.check_conf_state_row(
@@ -216,10 +227,10 @@ impl RunningNode {
     }
 
     /// Sends a digest of the whole state to the checker.
-    pub(super) fn check_digest(&self, ctx: &mut SimContext) -> Result<(), ExitReason> {
-        if !self.may_be_damaged && !ctx.may_fork && self.applied_index > Index(0) {
+    pub(super) fn check_state_digest(&self, ctx: &mut SimContext) -> Result<(), ExitReason> {
+        if !self.may_be_damaged && !ctx.may_history_fork && self.applied_index > Index(0) {
             let digest = state_digest(&self.member.state_machine()).map_err(ExitReason::disk)?;
-            ctx.checkers.raft.check_digest(self.id, self.applied_index, digest);
+            ctx.checkers.raft.check_state_digest(self.id, self.applied_index, digest);
         }
         Ok(())
     }

@@ -9,9 +9,9 @@ use mainstay_env::Clock;
 use crate::plan::{SECOND, Time};
 
 /// Rate of an exact clock, in parts per million.
-const EXACT_RATE: u64 = 1_000_000;
+const EXACT_RATE_PPM: u64 = 1_000_000;
 /// Maximum clock drift, in parts per million.
-pub(crate) const RATE_ERROR_MAX: u64 = 50_000;
+pub(crate) const DRIFT_PPM_MAX: u64 = 50_000;
 /// Monotonic time at the start of a run: each machine has been up for an hour.
 const INITIAL_UPTIME: Time = 3600 * SECOND;
 /// Initial offset of the wall clock from the monotonic clock, in microseconds.
@@ -19,7 +19,7 @@ const INITIAL_WALL_OFFSET: i64 = 1_800_000_000 * 1_000_000;
 
 /// Both clocks of a machine, computed from the simulated time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clocks {
+pub(crate) struct NodeClocks {
     /// Simulated time at which the current rate took effect.
     rate_start: Time,
     /// Value of the monotonic clock at `rate_start`.
@@ -31,14 +31,14 @@ pub(crate) struct Clocks {
     forward_jumps: Time,
 }
 
-impl Clocks {
-    /// Creates drifting clocks. `rate_offset` ranges from 0 (slowest) to twice [`RATE_ERROR_MAX`]
+impl NodeClocks {
+    /// Creates drifting clocks. `rate_offset` ranges from 0 (slowest) to twice [`DRIFT_PPM_MAX`]
     /// (fastest).
-    pub(crate) fn new(now: Time, rate_offset: u64) -> Clocks {
-        let clocks = Clocks {
+    pub(crate) fn new(now: Time, rate_offset: u64) -> NodeClocks {
+        let clocks = NodeClocks {
             rate_start: now,
             value_at_start: INITIAL_UPTIME + now,
-            rate: EXACT_RATE,
+            rate: EXACT_RATE_PPM,
             wall_offset: INITIAL_WALL_OFFSET,
             forward_jumps: 0,
         };
@@ -46,21 +46,21 @@ impl Clocks {
     }
 
     /// Returns the clocks with a new rate that takes effect at `now`.
-    pub(crate) fn with_rate(self, now: Time, rate_offset: u64) -> Clocks {
-        assert!(rate_offset <= 2 * RATE_ERROR_MAX, "clocks are nearly right");
-        Clocks {
+    pub(crate) fn with_rate(self, now: Time, rate_offset: u64) -> NodeClocks {
+        assert!(rate_offset <= 2 * DRIFT_PPM_MAX, "the clock drift is out of range");
+        NodeClocks {
             rate_start: now,
             value_at_start: self.monotonic_time(now),
-            rate: EXACT_RATE - RATE_ERROR_MAX + rate_offset,
+            rate: EXACT_RATE_PPM - DRIFT_PPM_MAX + rate_offset,
             ..self
         }
     }
 
     /// Returns the clocks after the machine was suspended for `duration`, which advances only the
     /// wall clock. The rate may have changed during the suspension.
-    pub(crate) fn after_suspension(self, now: Time, duration: Time) -> Clocks {
+    pub(crate) fn after_suspension(self, now: Time, duration: Time) -> NodeClocks {
         let value_at_start = self.monotonic_time((now - duration).max(self.rate_start));
-        Clocks {
+        NodeClocks {
             rate_start: now,
             value_at_start,
             wall_offset: self.wall_offset + duration as i64,
@@ -69,8 +69,8 @@ impl Clocks {
     }
 
     /// Returns the clocks with the wall clock moved by `jump_micros`.
-    pub(crate) fn with_wall_jump(self, jump_micros: i64) -> Clocks {
-        Clocks {
+    pub(crate) fn with_wall_jump(self, jump_micros: i64) -> NodeClocks {
+        NodeClocks {
             wall_offset: self.wall_offset + jump_micros,
             forward_jumps: self.forward_jumps + jump_micros.max(0) as Time,
             ..self
@@ -78,7 +78,7 @@ impl Clocks {
     }
 
     fn monotonic_time(&self, now: Time) -> Time {
-        self.value_at_start + (now - self.rate_start) * self.rate / EXACT_RATE
+        self.value_at_start + (now - self.rate_start) * self.rate / EXACT_RATE_PPM
     }
 
     /// Copies the current time to the runtime's clock. If `includes_jumps` is set, forward jumps of
@@ -92,7 +92,7 @@ impl Clocks {
 
     /// Returns how much simulated time passes while this clock advances by `duration`.
     pub(crate) fn simulated_duration(&self, duration: Time) -> Time {
-        duration * EXACT_RATE / self.rate
+        duration * EXACT_RATE_PPM / self.rate
     }
 }
 

@@ -39,7 +39,7 @@ impl RunningNode {
             let new_hash = view.hash_kv(0).map_err(ExitReason::disk)?;
             assert!(
                 new_hash == old_hash || self.may_be_damaged,
-                "{} reads {new_hash:?} where it read {old_hash:?} before its file was made smaller",
+                "{} has a view whose hash changed from {old_hash:?} to {new_hash:?} in a defrag",
                 self.id
             );
             ctx.stats.increment("views read while the db was made smaller");
@@ -51,7 +51,8 @@ impl RunningNode {
             return Ok(());
         };
 
-        // The request may fail on a full disk. If it hit an unreadable page, so will the scrub.
+        // A failed defragmentation is acceptable, because the disk may be full. If the cause was an
+        // unreadable page instead, the checksum scrub below fails too and reports it.
         ctx.stats.add("passes through the db", u64::from(result.is_ok()));
         let backend = self.handle().backend();
         ctx.stats.add("dbs made smaller", u64::from(backend.size() < defrag.original_size));

@@ -6,7 +6,7 @@ use super::RunningNode;
 use super::observer::WATCH_QUEUE_BYTES;
 use crate::ctx::SimContext;
 
-/// Maximum size of one entry, or of its rows plus one compaction batch. A queue may exceed its
+/// Maximum size of one entry, or of its rows plus one compaction step. A queue may exceed its
 /// limit by this much.
 const ITEM_BYTES_MAX: u64 = 6_000;
 /// Number of kinds of applier commands that carry neither entries nor a snapshot.
@@ -14,13 +14,13 @@ const APPLY_CONTROL_COMMANDS_MAX: usize = 4;
 
 impl RunningNode {
     /// Checks all queue limits after an event. `old_status` is Raft's status before the event.
-    pub(super) fn check_limits(&mut self, ctx: &mut SimContext, old_status: &RaftNodeStatus) {
+    pub(super) fn check_queue_limits(&mut self, ctx: &mut SimContext, old_status: &RaftNodeStatus) {
         let id = self.id;
         let status = self.status;
         let limits = ctx.plan.limits;
         let memory = self.member.raft_node().memory_usage();
         let queues = self.member.queue_sizes();
-        let overlay_bytes = self.handle().backend().pending_bytes();
+        let buffered_row_bytes = self.handle().backend().pending_bytes();
         let old_backlog_bytes = std::mem::replace(&mut self.unapplied_bytes, memory.unapplied);
         let old_log_bytes = std::mem::replace(&mut self.log_bytes, queues.log_bytes);
 
@@ -37,7 +37,7 @@ impl RunningNode {
         {
             assert!(
                 old_backlog_bytes <= limits.backlog,
-                "{id} takes entries behind {old_backlog_bytes} unapplied bytes"
+                "{id} accepts entries despite {old_backlog_bytes} unapplied bytes"
             );
         }
         if queues.log_bytes > old_log_bytes
@@ -46,7 +46,7 @@ impl RunningNode {
         {
             assert!(
                 old_log_bytes <= 2 * limits.backlog,
-                "{id} adds to {old_log_bytes} bytes for its log"
+                "{id} grows a full log queue of {old_log_bytes} bytes"
             );
         }
 
@@ -57,14 +57,15 @@ impl RunningNode {
         check_limit("waiting proposals", memory.proposals, 2 * limits.proposals);
 
         let is_db_full = self.member.disk_space_status().is_db_full;
-        let old_overlay_bytes = std::mem::replace(&mut self.overlay_bytes, overlay_bytes);
+        let old_buffered_row_bytes =
+            std::mem::replace(&mut self.buffered_row_bytes, buffered_row_bytes);
         let was_db_full = std::mem::replace(&mut self.was_db_full, is_db_full);
-        if overlay_bytes > old_overlay_bytes && !was_db_full && !is_db_full {
-            check_limit("rows for the db", overlay_bytes, 2 * limits.overlay);
+        if buffered_row_bytes > old_buffered_row_bytes && !was_db_full && !is_db_full {
+            check_limit("rows for the db", buffered_row_bytes, 2 * limits.overlay);
         }
         check_limit(
             "rows for a full disk",
-            overlay_bytes,
+            buffered_row_bytes,
             limits.buffered_rows_limit_on_full_disk(),
         );
 
@@ -75,12 +76,12 @@ impl RunningNode {
         let command_count = queues.apply_control_commands;
         assert!(
             command_count <= APPLY_CONTROL_COMMANDS_MAX,
-            "{id} has {command_count} orders without entries queued"
+            "{id} has {command_count} control commands in its apply queue"
         );
 
         if status.last > old_status.last {
             ctx.stats.add("full backlogs", u64::from(memory.unapplied > limits.backlog));
-            ctx.stats.add("full overlays", u64::from(overlay_bytes >= limits.overlay));
+            ctx.stats.add("full overlays", u64::from(buffered_row_bytes >= limits.overlay));
         }
     }
 }

@@ -1,25 +1,29 @@
 //! A simulated node, which runs the production runtime on a simulated disk, network and clock.
 //!
-//! Each turn of one of the runtime's parts is an event, and any other event may happen between two
-//! turns. The power may also fail within a turn, at any disk operation.
+//! The runtime consists of *parts*, such as the applier or the log writer, each of which has its
+//! own thread in production. A *turn* is one bounded step of a part's work. Each turn is one
+//! simulator event, and any other event may happen between two turns. The power may also fail
+//! within a turn, at any disk operation.
+//!
+//! An *incarnation* is one process of a member, from its boot until it exits or crashes.
 
-mod abandoned;
 mod boot;
 mod checks;
+mod chunked_ranges;
 mod clock;
 mod defrag;
 mod limits;
-mod lists;
 mod observer;
 mod outdated_rows;
 mod paths;
-mod pauses;
 mod planted;
 mod requests;
 mod scheduler;
-mod service;
+mod server_state;
 mod snapshots;
 mod transport;
+mod waiting_proposals;
+mod write_pauses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,24 +44,24 @@ use crate::net::Packet;
 use crate::ops::{ClientReply, ClientRequest};
 use crate::plan::{MS, Time};
 use crate::schedule::ANY_INCARNATION;
-use abandoned::WaitingProposals;
-pub(crate) use clock::RATE_ERROR_MAX;
-use clock::{Clocks, RuntimeClock};
+use chunked_ranges::ChunkedRangeRead;
+pub(crate) use clock::DRIFT_PPM_MAX;
+use clock::{NodeClocks, RuntimeClock};
 use defrag::PendingDefrag;
-use lists::ChunkedList;
 use observer::RuntimeObserver;
 pub(crate) use observer::state_digest;
 pub(crate) use paths::snap_dir;
-use pauses::WritePause;
 use requests::{RequestTask, WokenFlag};
 use scheduler::SimThread;
-use service::ServerState;
+use server_state::ServerState;
 use snapshots::SnapshotTracker;
+use waiting_proposals::WaitingProposals;
+use write_pauses::WritePause;
 
 /// An event that is addressed to one node.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
-    /// Gives a turn to the thread with this index.
+    /// Runs one step of the thread with this index.
     Turn(usize),
     /// Fires the timer of the thread with this index. The deadline is in the node's local time.
     Timer(usize, Duration),
@@ -156,7 +160,7 @@ pub(crate) struct Node {
     pub(crate) options: RuntimeOptions,
     /// Number of times that the member has been started.
     boot_count: u32,
-    clocks: Clocks,
+    clocks: NodeClocks,
     /// Events that arrived while the process was paused.
     paused_events: Vec<NodeEvent>,
 }
@@ -171,7 +175,7 @@ pub(crate) struct RunningNode {
     observer: Arc<RuntimeObserver>,
     disk: SimDisk,
     clock: Arc<RuntimeClock>,
-    clocks: Clocks,
+    clocks: NodeClocks,
     disk_slowdown: u64,
     /// Copy of [`NodeFaults::may_be_damaged`].
     may_be_damaged: bool,
@@ -184,7 +188,7 @@ pub(crate) struct RunningNode {
     woken_flag: Arc<WokenFlag>,
     streams: BTreeMap<WatchStreamId, WatchStream>,
     defrag: Option<PendingDefrag>,
-    list: Option<ChunkedList>,
+    list: Option<ChunkedRangeRead>,
 
     // The member's state after the last event.
     pub(crate) status: RaftNodeStatus,
@@ -194,7 +198,7 @@ pub(crate) struct RunningNode {
     /// Whether the last commit of the database was complete.
     pub(crate) is_last_commit_complete: bool,
     write_pause: WritePause,
-    service: ServerState,
+    server: ServerState,
     snapshots: SnapshotTracker,
     proposals: WaitingProposals,
     /// Whether Raft's configuration may have changed since the last check.
@@ -203,8 +207,8 @@ pub(crate) struct RunningNode {
     unapplied_bytes: u64,
     /// Size of the log thread's queue at the last check.
     log_bytes: u64,
-    /// Size of the overlay at the last check.
-    overlay_bytes: u64,
+    /// Size of the rows that were applied but not yet committed, at the last check.
+    buffered_row_bytes: u64,
     /// Whether the database was out of disk space at the last check.
     was_db_full: bool,
     /// Commit index at the last check.
@@ -222,7 +226,7 @@ impl Node {
             faults: NodeFaults::default(),
             options: boot::member_options(&ctx.plan, id, bootstrap),
             boot_count: 0,
-            clocks: Clocks::new(ctx.now(), ctx.rng.below(2 * RATE_ERROR_MAX + 1)),
+            clocks: NodeClocks::new(ctx.now(), ctx.rng.below(2 * DRIFT_PPM_MAX + 1)),
             paused_events: Vec::new(),
         }
     }
@@ -276,7 +280,7 @@ impl Node {
             let is_expected = self.disk.is_power_cut() || faults.has_sync_failure;
             assert!(
                 is_expected || faults.may_be_damaged,
-                "member {} stops without a fault of its disk: {message}",
+                "member {} stopped without an injected disk fault: {message}",
                 self.id
             );
         }
@@ -324,11 +328,11 @@ impl Node {
         }
     }
 
-    pub(crate) fn clocks(&self) -> Clocks {
+    pub(crate) fn clocks(&self) -> NodeClocks {
         self.clocks
     }
 
-    pub(crate) fn set_clocks(&mut self, clocks: Clocks) {
+    pub(crate) fn set_clocks(&mut self, clocks: NodeClocks) {
         self.clocks = clocks;
         if let Some(process) = &mut self.process {
             process.clocks = clocks;
@@ -336,7 +340,7 @@ impl Node {
     }
 
     /// Marks the database as undamaged.
-    pub(crate) fn clear_damage(&mut self) {
+    pub(crate) fn mark_db_undamaged(&mut self) {
         self.faults.may_be_damaged = false;
         if let Some(process) = &mut self.process {
             process.may_be_damaged = false;
@@ -398,8 +402,9 @@ impl Drop for RunningNode {
 impl RunningNode {
     fn handle_event(&mut self, ctx: &mut SimContext, event: NodeEvent) -> Result<(), ExitReason> {
         self.clocks.copy_to(ctx.now(), &self.clock, ctx.has_bug(Bug::LeasesUseWallClock));
-        // Most events are ticks and heartbeats, which pass no work between threads.
-        let may_hand_over = matches!(event, NodeEvent::Turn(_) | NodeEvent::Request(_));
+        // Look for lost wake-ups only after events that may pass work to another thread. Most
+        // events are ticks and heartbeats, which do not.
+        let may_wake_other_thread = matches!(event, NodeEvent::Turn(_) | NodeEvent::Request(_));
         let old_status = self.status;
         let event_result = self.dispatch_event(ctx, event);
         let stop_reason = self.member.stop_reason();
@@ -409,7 +414,7 @@ impl RunningNode {
         }
 
         let observation_result = self.handle_observations(ctx);
-        self.check_raft(ctx);
+        self.check_raft_invariants(ctx);
         if let Some(StopReason::Failed(message)) = stop_reason {
             if message.contains("cannot keep up") {
                 self.check_full_disk_exit(ctx);
@@ -419,9 +424,9 @@ impl RunningNode {
         }
 
         event_result.and(observation_result)?;
-        self.check_state(ctx)?;
+        self.check_replicated_state(ctx)?;
 
-        if ctx.may_fork {
+        if ctx.may_history_fork {
             self.poll_tasks(ctx)?;
             self.schedule_threads(ctx);
             return match stop_reason {
@@ -433,7 +438,7 @@ impl RunningNode {
 
         self.check_write_pause(ctx, &old_status);
         self.update_server_state(ctx);
-        self.check_limits(ctx, &old_status);
+        self.check_queue_limits(ctx, &old_status);
         self.poll_tasks(ctx)?;
         if stop_reason.is_some() {
             ctx.stats.increment("members removed");
@@ -443,7 +448,7 @@ impl RunningNode {
         self.schedule_threads(ctx);
         let has_log_changed =
             old_status.last != self.status.last || old_status.commit != self.status.commit;
-        if may_hand_over || has_log_changed {
+        if may_wake_other_thread || has_log_changed {
             self.check_no_lost_wakeups(ctx);
         }
         Ok(())
@@ -451,7 +456,7 @@ impl RunningNode {
 
     fn dispatch_event(&mut self, ctx: &mut SimContext, event: NodeEvent) -> Result<(), ExitReason> {
         match event {
-            NodeEvent::Turn(thread) => self.run_turn(ctx, thread),
+            NodeEvent::Turn(thread) => self.run_thread_once(ctx, thread),
             NodeEvent::Timer(thread, deadline) => self.handle_timer(ctx, thread, deadline),
             NodeEvent::Stall { part, duration, is_slow } => {
                 self.stall(ctx, part, duration, is_slow)
@@ -463,7 +468,7 @@ impl RunningNode {
                 }
             }
             NodeEvent::Defrag => self.poll_defrag(ctx)?,
-            NodeEvent::List => self.continue_list(ctx)?,
+            NodeEvent::List => self.continue_chunked_range(ctx)?,
             NodeEvent::SetVersion => self.set_cluster_version(ctx),
             NodeEvent::Listen => self.start_listening(),
             NodeEvent::Deadline => self.drop_expired_tasks(ctx),

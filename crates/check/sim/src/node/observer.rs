@@ -68,6 +68,12 @@ pub(super) enum Observation {
     Digest(Index, Result<u64, MvccError>),
 }
 
+/// The revisions of a state machine right after an entry changed users or roles.
+pub(super) struct AuthChangeRevisions {
+    auth_revision: u64,
+    key_revision: i64,
+}
+
 /// Connects one member's runtime to the simulator by implementing its hooks and its transport.
 pub(super) struct RuntimeObserver {
     pub(super) observations: Mutex<Vec<Observation>>,
@@ -75,14 +81,14 @@ pub(super) struct RuntimeObserver {
     pub(super) rng: Mutex<SimRng>,
     /// The features that each running member advertises to its peers.
     pub(super) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
-    /// Parts whose stalled threads hold their locks.
-    pub(super) locked_parts: Mutex<Vec<PartName>>,
+    /// The threads that are stalled while holding their locks.
+    pub(super) threads_holding_locks: Mutex<Vec<PartName>>,
     /// Maximum interval between two replication rounds.
-    pub(super) round_interval: Time,
-    /// The member's handle, used to read its published state in the middle of an applier turn.
+    pub(super) replication_interval_max: Time,
+    /// The member's handle, used to read its published state between two applied entries.
     pub(super) handle: Mutex<Option<MemberHandle>>,
-    /// The auth revision and the key revision, if the previous entry changed users or roles.
-    pub(super) last_auth_change: Mutex<Option<(u64, i64)>>,
+    /// Set if the previous entry changed users or roles.
+    pub(super) last_auth_change: Mutex<Option<AuthChangeRevisions>>,
     /// Whether Raft has received a proposal since it last had a leader.
     pub(super) awaits_leader: AtomicBool,
 }
@@ -92,14 +98,21 @@ impl RuntimeObserver {
         self.observations.lock().push(observation);
     }
 
-    /// Reads the published auth state and view between two entries, as a shard might. A newly
-    /// granted permission must not give access to a view from before the grant.
-    fn check_view_covers_auth_change(&self, machine: &StateMachine, applied: &AppliedEntry) {
-        let read_revisions = || (machine.auth().revision(), machine.view().revision());
-        let current_change = applied.effects.auth_changed.then(read_revisions);
+    /// Reads the published auth state and view between two entries, as a request handler might. A
+    /// newly granted permission must not give access to a view from before the grant.
+    fn check_view_covers_auth_change(
+        &self,
+        state_machine: &StateMachine,
+        applied_entry: &AppliedEntry,
+    ) {
+        let read_revisions = || AuthChangeRevisions {
+            auth_revision: state_machine.auth().revision(),
+            key_revision: state_machine.view().revision(),
+        };
+        let current_change = applied_entry.effects.auth_changed.then(read_revisions);
         let previous_change = std::mem::replace(&mut *self.last_auth_change.lock(), current_change);
 
-        if let Some((auth_revision, key_revision)) = previous_change
+        if let Some(AuthChangeRevisions { auth_revision, key_revision }) = previous_change
             && let Some(handle) = &*self.handle.lock()
             && handle.auth().revision() >= auth_revision
         {
@@ -107,7 +120,7 @@ impl RuntimeObserver {
             let view_revision = handle.view().revision();
             assert!(
                 view_revision >= key_revision,
-                "{id} shows revision {view_revision} to the users of revision {key_revision}"
+                "{id} serves revision {view_revision} with the auth state of revision {key_revision}"
             );
         }
     }
@@ -175,28 +188,33 @@ impl RuntimeHooks for RuntimeObserver {
         }
     }
 
-    fn before_append_rows(&self, machine: &StateMachine, entry: &Entry, applied: &AppliedEntry) {
-        self.record(Observation::Applied(entry.clone(), applied.batch.clone()));
-        self.check_view_covers_auth_change(machine, applied);
+    fn before_append_rows(
+        &self,
+        state_machine: &StateMachine,
+        entry: &Entry,
+        applied_entry: &AppliedEntry,
+    ) {
+        self.record(Observation::Applied(entry.clone(), applied_entry.batch.clone()));
+        self.check_view_covers_auth_change(state_machine, applied_entry);
 
-        if applied.effects.conf_change.is_some() {
-            self.record(Observation::Configured(entry.index, machine.conf_state()));
+        if applied_entry.effects.conf_change.is_some() {
+            self.record(Observation::Configured(entry.index, state_machine.conf_state()));
         }
-        if let Some(change) = &applied.effects.conf_change
+        if let Some(change) = &applied_entry.effects.conf_change
             && let Ok(MemberChange::Added(member)) = &change.outcome
         {
             self.record(Observation::MemberAdded(Box::new(member.clone())));
         }
 
-        if let (Some(bug), Some(batch)) = (&self.planted_bug, &applied.batch) {
-            bug.lock().before_rows(machine, batch);
+        if let (Some(bug), Some(batch)) = (&self.planted_bug, &applied_entry.batch) {
+            bug.lock().maybe_commit_index_before_rows(state_machine, batch);
         }
     }
 
-    fn after_append_rows(&self, machine: &StateMachine) {
-        let (index, _) = machine.last_applied();
+    fn after_append_rows(&self, state_machine: &StateMachine) {
+        let (index, _) = state_machine.last_applied();
         if index.0.is_multiple_of(DIGEST_INTERVAL_ENTRIES) {
-            self.record(Observation::Digest(index, state_digest(machine)));
+            self.record(Observation::Digest(index, state_digest(state_machine)));
         }
     }
 
@@ -210,12 +228,16 @@ impl RuntimeHooks for RuntimeObserver {
         let mut rng = self.rng.lock();
         match setting {
             Tunable::RoundIntervalMicros if rng.one_in(4) => 0,
-            Tunable::RoundIntervalMicros => rng.below(self.round_interval + 1),
+            Tunable::RoundIntervalMicros => rng.below(self.replication_interval_max + 1),
             Tunable::OutboxResponses => 1,
             Tunable::WatchQueueBytes => WATCH_QUEUE_BYTES,
             Tunable::WatchResponseBytes => [400, 4_000, default_value][rng.below(3) as usize],
             Tunable::SmallWatchResponseBytes => rng.below(400),
-            Tunable::WatchInputs if self.locked_parts.lock().contains(&PartName::Watch) => 2,
+            Tunable::WatchInputs
+                if self.threads_holding_locks.lock().contains(&PartName::Watch) =>
+            {
+                2
+            }
             Tunable::WatchInputs => default_value,
             Tunable::HistoryRevisions => 3,
             Tunable::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
@@ -227,7 +249,7 @@ impl RuntimeHooks for RuntimeObserver {
     }
 
     fn omits_step(&self, step: SafetyStep) -> bool {
-        self.planted_bug.as_ref().is_some_and(|bug| bug.lock().skips_step(step))
+        self.planted_bug.as_ref().is_some_and(|bug| bug.lock().skips_safety_step(step))
     }
 }
 
@@ -261,15 +283,15 @@ impl Transport for RuntimeObserver {
 }
 
 /// Computes a digest of all state that must be identical on members with the same applied index.
-pub(crate) fn state_digest(machine: &StateMachine) -> Result<u64, MvccError> {
-    let view = machine.view();
+pub(crate) fn state_digest(state_machine: &StateMachine) -> Result<u64, MvccError> {
+    let view = state_machine.view();
     let kv_hash = view.hash_kv(0)?;
 
-    let mut checksum = crc32c::crc32c(&machine.snapshot_v2_json());
-    for lease in machine.leases().leases() {
+    let mut checksum = crc32c::crc32c(&state_machine.snapshot_v2_json());
+    for lease in state_machine.leases().leases() {
         checksum = crc32c::crc32c_append(checksum, &lease.id.0.to_le_bytes());
         checksum = crc32c::crc32c_append(checksum, &lease.ttl.to_le_bytes());
-        for key in machine.leases().keys(lease.id) {
+        for key in state_machine.leases().keys(lease.id) {
             checksum = crc32c::crc32c_append(checksum, key);
         }
     }

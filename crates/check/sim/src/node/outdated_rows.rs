@@ -30,8 +30,8 @@ impl Node {
         let mut batch = WriteBatch::new();
         let meta_bucket = Bucket::Meta.name();
         let members_bucket = Bucket::Members.name();
-        let has_row = reader.get(meta_bucket, meta::CONF_STATE)?.is_some();
-        anyhow::ensure!(has_row, "the db has no members yet");
+        let has_conf_state_row = reader.get(meta_bucket, meta::CONF_STATE)?.is_some();
+        anyhow::ensure!(has_conf_state_row, "the db has no members yet");
 
         batch.put(meta_bucket, meta::CONF_STATE.into(), CONF_STATE_BEFORE_RESTORE.into());
         for &id in members.iter().filter(|_| ctx.plan.is_version_3_5) {
@@ -42,7 +42,8 @@ impl Node {
             }
         }
         if ctx.has_bug(Bug::MembersFromRows) && ctx.plan.is_version_3_5 {
-            // With this row, startup assumes that a newer etcd wrote the database.
+            // With this row, startup assumes that etcd 3.6 wrote the database, and therefore trusts
+            // the stale member rows.
             batch.put(meta_bucket, meta::STORAGE_VERSION.into(), "3.6.0".into());
         }
 

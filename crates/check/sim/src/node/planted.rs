@@ -1,4 +1,5 @@
-//! Implements the planted bugs. If no bug is planted, the functions here have no effect.
+//! Implements the bugs that `--bug` deliberately enables ("plants"). Without one, the functions
+//! here have no effect.
 
 use std::sync::Arc;
 
@@ -35,25 +36,36 @@ pub(super) struct PlantedBug {
     state: BugState,
 }
 
+/// When a quorum last confirmed this member's leadership for a linearizable read.
+#[derive(Clone, Copy)]
+struct ReadConfirmation {
+    term: Term,
+    tick: u64,
+}
+
+/// A Raft input that a planted bug holds back until a later tick.
+struct DelayedInput {
+    due_tick: u64,
+    input: RaftInput,
+}
+
 /// What the planted bugs remember about the member between calls.
 #[derive(Default)]
 struct BugState {
     ticks: u64,
-    /// Term and tick of the last read that a quorum confirmed.
-    last_confirmed_read: Option<(Term, u64)>,
+    last_confirmed_read: Option<ReadConfirmation>,
     /// Effects to append to Raft's next batch of effects.
     extra_effects: Vec<Effect>,
-    /// Inputs that are held back, each with the tick at which to feed it to Raft.
-    delayed_inputs: Vec<(u64, RaftInput)>,
+    delayed_inputs: Vec<DelayedInput>,
     /// Ticks for which this member has been a candidate.
     candidate_ticks: u64,
     /// The last configuration change that was passed to the applier.
-    last_change: Option<(Index, ConfChange)>,
+    last_conf_change: Option<(Index, ConfChange)>,
     last_write_id: WriteId,
     is_log_out_of_space: bool,
     was_disk_full: bool,
-    has_led: bool,
-    has_snapshot: bool,
+    has_been_leader: bool,
+    has_received_snapshot: bool,
     was_deposed_with_proposals: bool,
 }
 
@@ -69,9 +81,9 @@ impl PlantedBug {
     }
 
     /// Returns whether the bug makes the runtime skip this safety step.
-    pub(super) fn skips_step(&mut self, step: SafetyStep) -> bool {
+    pub(super) fn skips_safety_step(&mut self, step: SafetyStep) -> bool {
         match (self.bug, step) {
-            (Bug::LostHandOver, SafetyStep::HandOverRoundTimer)
+            (Bug::ReplicationTimerLost, SafetyStep::HandOverRoundTimer)
             | (Bug::StateWithEntries, SafetyStep::CommitReceivedSnapshot)
             | (Bug::SnapshotAhead, SafetyStep::CommitBeforeSnapshot)
             | (Bug::WatchLostAtCompaction, SafetyStep::ReportCompaction)
@@ -96,7 +108,7 @@ impl PlantedBug {
             | (Bug::LastCommitUnsynced, SafetyStep::SyncCommitAfterPause)
             | (Bug::LateCheckpoint, SafetyStep::ClearProposedCheckpoint) => true,
             (Bug::DiskAlarmStays, SafetyStep::DisarmFullDisk) => !self.state.was_disk_full,
-            (Bug::LeaseNotExtended, SafetyStep::RestartCountdown) => self.state.has_led,
+            (Bug::LeaseNotExtended, SafetyStep::RestartCountdown) => self.state.has_been_leader,
             (Bug::RecordBeforeSnap, SafetyStep::SaveSnapFile) => self.rng.one_in(2),
             _ => false,
         }
@@ -112,9 +124,11 @@ impl PlantedBug {
         match (self.bug, &mut input) {
             (_, RaftInput::Tick) => {
                 self.state.ticks += 1;
-                let due_inputs =
-                    self.state.delayed_inputs.extract_if(.., |(tick, _)| *tick <= self.state.ticks);
-                for (_, input) in due_inputs {
+                let due_inputs = self
+                    .state
+                    .delayed_inputs
+                    .extract_if(.., |input| input.due_tick <= self.state.ticks);
+                for DelayedInput { input, .. } in due_inputs {
                     raft.feed(input);
                 }
                 self.maybe_campaign_early(raft);
@@ -132,9 +146,8 @@ impl PlantedBug {
                 if is_revocation(data) =>
             {
                 let due_tick = self.state.ticks + self.rng.below(50);
-                self.state
-                    .delayed_inputs
-                    .push((due_tick, RaftInput::Propose { id: *id, data: data.clone() }));
+                let proposal = RaftInput::Propose { id: *id, data: data.clone() };
+                self.state.delayed_inputs.push(DelayedInput { due_tick, input: proposal });
                 return None;
             }
             (Bug::SplitVotesRepeated, RaftInput::Peer(message))
@@ -142,7 +155,10 @@ impl PlantedBug {
                     && message.reject
                     && (status.role, status.term) == (Role::Candidate, message.term) =>
             {
-                self.state.delayed_inputs.push((self.state.ticks + 1, RaftInput::Campaign));
+                let due_tick = self.state.ticks + 1;
+                self.state
+                    .delayed_inputs
+                    .push(DelayedInput { due_tick, input: RaftInput::Campaign });
             }
             (Bug::DivergenceOverwritten, RaftInput::Peer(message))
                 if message.kind == MessageKind::Heartbeat =>
@@ -155,7 +171,7 @@ impl PlantedBug {
             }
             (Bug::LastVoterRemoved, RaftInput::ConfChangeApplied { index, change }) => {
                 if let Some((_, proposed_change)) =
-                    self.state.last_change.take_if(|(change_index, _)| change_index == index)
+                    self.state.last_conf_change.take_if(|(change_index, _)| change_index == index)
                     && proposed_change.kind == ConfChangeKind::RemoveNode
                     && raft.conf_state().voters == [proposed_change.node]
                 {
@@ -188,11 +204,12 @@ impl PlantedBug {
 
     fn skips_read_confirmation(&self, raft: &RaftNode) -> bool {
         let status = raft.status();
-        let is_recent =
-            |(term, tick)| term == status.term && self.state.ticks < tick + self.election_ticks;
+        let is_recent = |read: ReadConfirmation| {
+            read.term == status.term && self.state.ticks < read.tick + self.election_ticks
+        };
         status.role == Role::Leader
             && match self.bug {
-                Bug::ReadWithoutRound => true,
+                Bug::ReadWithoutQuorum => true,
                 Bug::ReadAfterPause => self.state.last_confirmed_read.is_some_and(is_recent),
                 Bug::ReadBeforeTermCommit => raft.entry_term(status.commit) != Some(status.term),
                 _ => false,
@@ -213,7 +230,7 @@ impl PlantedBug {
             Bug::DeferredProposalLost if was_deferred => return None,
             Bug::DeferredProposalDuplicated if was_deferred => raft.feed(make_input()),
             Bug::ProposedTwice if raft.status().leader.is_none() => {
-                self.state.delayed_inputs.push((due_tick, make_input()))
+                self.state.delayed_inputs.push(DelayedInput { due_tick, input: make_input() })
             }
             _ => {}
         }
@@ -237,18 +254,19 @@ impl PlantedBug {
                     }
                 }
                 Effect::Apply(entries) => {
-                    self.state.has_led |= raft.status().role == Role::Leader;
+                    self.state.has_been_leader |= raft.status().role == Role::Leader;
                     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange)
                     {
                         let change = ConfChange::decode(&entry.data).ok();
-                        self.state.last_change = change.map(|change| (entry.index, change));
+                        self.state.last_conf_change = change.map(|change| (entry.index, change));
                     }
                 }
                 Effect::ReadReady { index, .. } if self.bug == Bug::ReadUnapplied => {
                     *index = Index(0)
                 }
                 Effect::ReadReady { .. } => {
-                    self.state.last_confirmed_read = Some((raft.status().term, self.state.ticks))
+                    self.state.last_confirmed_read =
+                        Some(ReadConfirmation { term: raft.status().term, tick: self.state.ticks })
                 }
                 _ => {}
             }
@@ -256,7 +274,7 @@ impl PlantedBug {
 
         if self.bug == Bug::AckOnFullDisk
             && self.state.is_log_out_of_space
-            && !self.state.has_snapshot
+            && !self.state.has_received_snapshot
         {
             raft.feed(RaftInput::Persisted(self.state.last_write_id));
         }
@@ -264,19 +282,18 @@ impl PlantedBug {
     }
 
     fn intercept_persist(&mut self, raft: &mut RaftNode, effect: &mut Effect) {
-        let Effect::Persist { snapshot, entries, hard_state, write_id: mark, then_send, .. } =
-            effect
+        let Effect::Persist { snapshot, entries, hard_state, write_id, then_send, .. } = effect
         else {
             return;
         };
-        self.state.last_write_id = *mark;
-        self.state.has_snapshot |= snapshot.is_some();
+        self.state.last_write_id = *write_id;
+        self.state.has_received_snapshot |= snapshot.is_some();
 
         match (self.bug, snapshot) {
             (Bug::AckBeforeSync | Bug::SendBeforePersist, _) => {
                 self.state.extra_effects.push(Effect::Send(std::mem::take(then_send)));
-                if self.bug == Bug::AckBeforeSync && !self.state.has_snapshot {
-                    raft.feed(RaftInput::Persisted(*mark));
+                if self.bug == Bug::AckBeforeSync && !self.state.has_received_snapshot {
+                    raft.feed(RaftInput::Persisted(*write_id));
                 }
             }
             (Bug::TermForgotten, None) if entries.is_empty() => *hard_state = None,
@@ -298,11 +315,16 @@ impl PlantedBug {
         }
     }
 
-    pub(super) fn before_rows(&mut self, machine: &StateMachine, batch: &Batch) {
+    /// Implements [`Bug::IndexBeforeRows`]: commits an entry's index alone, then cuts the power.
+    pub(super) fn maybe_commit_index_before_rows(
+        &mut self,
+        state_machine: &StateMachine,
+        batch: &Batch,
+    ) {
         if self.bug == Bug::IndexBeforeRows && self.rng.one_in(100) {
-            machine.backend().append(Batch::new(batch.log_position()));
+            state_machine.backend().append(Batch::new(batch.log_position()));
             // The result does not matter, because the power is cut next.
-            let _ = machine.backend().commit();
+            let _ = state_machine.backend().commit();
             self.disk.cut_power();
         }
     }
@@ -317,9 +339,9 @@ impl PlantedBug {
                     view_revision: revision,
                 });
             }
-            (Bug::WatchLostAtInstall, Ok(slice)) if self.state.has_snapshot => {
-                self.state.has_snapshot = false;
-                slice.batches.clear();
+            (Bug::WatchLostAtInstall, Ok(chunk)) if self.state.has_received_snapshot => {
+                self.state.has_received_snapshot = false;
+                chunk.batches.clear();
             }
             _ => {}
         }
@@ -393,7 +415,7 @@ pub(super) fn report_premature_commit(ctx: &mut SimContext, raft: &RaftNode) {
 fn premature_commit_index(bug: Bug, raft: &RaftNode) -> Option<Index> {
     let status = raft.status();
     let is_quorum_bug =
-        matches!(bug, Bug::CommitOfOldTerm | Bug::LearnerCounts | Bug::HalfIsEnough);
+        matches!(bug, Bug::CommitOfOldTerm | Bug::LearnerCounts | Bug::CommitWithoutMajority);
     if !is_quorum_bug || status.role != Role::Leader {
         return None;
     }
@@ -406,7 +428,7 @@ fn premature_commit_index(bug: Bug, raft: &RaftNode) -> Option<Index> {
     match_indexes.sort_unstable_by(|a, b| b.cmp(a));
 
     let quorum = voter_count / 2 + 1;
-    let required_acks = if bug == Bug::HalfIsEnough { quorum - 1 } else { quorum };
+    let required_acks = if bug == Bug::CommitWithoutMajority { quorum - 1 } else { quorum };
     let commit_index = match_indexes.get(required_acks.max(1) - 1).copied().unwrap_or_default();
     let is_current_term = raft.entry_term(commit_index) == Some(status.term);
     let may_commit = is_current_term || bug == Bug::CommitOfOldTerm;
@@ -423,7 +445,7 @@ pub(super) fn corrupt_boot_state(
     if ctx.has_bug(Bug::VoteForgotten) {
         replay.hard_state.vote = MemberId::NONE;
     }
-    if ctx.has_bug(Bug::TailCut) && replay.entries.len() > 1 {
+    if ctx.has_bug(Bug::LastEntryDropped) && replay.entries.len() > 1 {
         replay.entries.pop();
         let last_index = replay.entries.last().map_or(snapshot_index, |entry| entry.index);
         replay.hard_state.commit = replay.hard_state.commit.min(last_index);
@@ -449,10 +471,10 @@ pub(super) fn read_outdated_conf_state(disk: &dyn Disk, ctx: &SimContext) -> Opt
 }
 
 /// Undoes the correction that startup made to the `confState` row.
-pub(super) fn revert_conf_state(boot_state: &BootedMember, row: Bytes) {
-    let mut batch = Batch::new(boot_state.state_machine.last_applied());
+pub(super) fn revert_conf_state(booted_member: &BootedMember, row: Bytes) {
+    let mut batch = Batch::new(booted_member.state_machine.last_applied());
     batch.put(Bucket::Meta, meta::CONF_STATE, row);
-    boot_state.backend.append(batch);
+    booted_member.backend.append(batch);
 }
 
 /// Lowers the applied index in the database, which then lags behind its rows.

@@ -1,4 +1,4 @@
-//! Runs client requests through the member's production `MemberHandle`, like the tasks of a shard.
+//! Runs client requests through the production `MemberHandle`, as the server's request handlers do.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::schedule::ANY_INCARNATION;
 /// Time after which a task is dropped. Needed because tokio's timers never fire in the simulator.
 const TASK_TIMEOUT: Time = 8 * SECOND;
 /// One in this many writes has a client that gives up before the normal timeout.
-const IMPATIENT_ONE_IN: u64 = 8;
+const EARLY_TIMEOUT_ONE_IN: u64 = 8;
 
 pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = Result<T, RequestError>>>>;
 
@@ -72,13 +72,14 @@ impl RunningNode {
             Operation::Range { request, serializable } => {
                 Box::pin(read_range(handle, request, serializable))
             }
-            Operation::KeepAlive(_) if !is_forwarded && !self.service.accepts_clients() => {
+            Operation::KeepAlive(_) if !is_forwarded && !self.server.accepts_clients() => {
                 ctx.reply(op, self.id, ClientReply::Refused);
                 return Ok(());
             }
             Operation::KeepAlive(lease) if handle.is_leader() => {
-                // Until the renewal is acknowledged, a new leader may count down from a
-                // checkpoint, so with checkpoints its mere arrival promises nothing.
+                // A renewal extends the lease as soon as it reaches the leader. That does not hold
+                // with lease checkpoints: until the renewal is acknowledged, a new leader may still
+                // count down from the checkpointed TTL.
                 if ctx.checkers.raft.is_newest_term(self.status.term)
                     && !ctx.plan.has_lease_checkpoints
                 {
@@ -93,8 +94,9 @@ impl RunningNode {
             }
         };
 
-        let is_impatient = is_write && ctx.are_faults_enabled && ctx.rng.one_in(IMPATIENT_ONE_IN);
-        let timeout = if is_impatient { MS + ctx.rng.below(2 * SECOND) } else { TASK_TIMEOUT };
+        let times_out_early =
+            is_write && ctx.are_faults_enabled && ctx.rng.one_in(EARLY_TIMEOUT_ONE_IN);
+        let timeout = if times_out_early { MS + ctx.rng.below(2 * SECOND) } else { TASK_TIMEOUT };
         let deadline = ctx.now() + timeout;
         self.spawn(
             ctx,
@@ -185,20 +187,23 @@ impl RunningNode {
             let old_request_id = self.member.last_request_id();
             let old_pending_count = self.handle().proposals_pending();
             let poll = task.future.as_mut().poll(&mut Context::from_waker(&waker));
-            let id = self.member.last_request_id();
-            // Ignore the proposals of renewals: one may clear a checkpoint and still be refused.
-            if id != old_request_id && !task.is_renewal {
-                task.proposal_id = Some(id);
+            let request_id = self.member.last_request_id();
+            // Do not track what a lease renewal proposes. Its entry, which clears a lease
+            // checkpoint, may be applied even though the renewal is refused, and the checker would
+            // reject that.
+            if request_id != old_request_id && !task.is_renewal {
+                task.proposal_id = Some(request_id);
             }
 
-            // A proposal is queued either immediately or once the window has capacity.
+            // A proposal is queued immediately, unless it has to wait because the member has
+            // reached its limit on pending proposals.
             let is_queued =
                 poll.is_pending() && self.handle().proposals_pending() > old_pending_count;
-            if let (Some(op), Some(id)) = (task.op, task.proposal_id) {
-                ctx.checkers.request_ids.insert(op, id);
+            if let (Some(op), Some(request_id)) = (task.op, task.proposal_id) {
+                ctx.checkers.request_ids.insert(op, request_id);
                 if is_queued {
-                    self.proposals.queued.insert(id);
-                } else if id != old_request_id && poll.is_pending() {
+                    self.proposals.queued.insert(request_id);
+                } else if request_id != old_request_id && poll.is_pending() {
                     ctx.stats.increment("proposals that waited for the window");
                 }
             }
@@ -223,7 +228,7 @@ impl RunningNode {
             Err(RequestError::Apply(error)) => ClientReply::Applied(Err(error)),
             Err(RequestError::LeaseNotFound) => ClientReply::LeaseNotFound,
             Err(RequestError::TooManyRequests | RequestError::NoLeader) => {
-                ctx.checkers.record_refused(op);
+                ctx.checkers.record_refused_proposal(op);
                 ClientReply::Refused
             }
             Err(RequestError::Storage(_)) if self.may_be_damaged => ClientReply::Refused,

@@ -1,8 +1,9 @@
-//! Schedules the runtime's parts the way an operating system would schedule their threads.
+//! Schedules the runtime's threads the way an operating system would.
 //!
-//! A part gets a turn only when it is woken or its deadline passes, and then after a random delay.
-//! A missing wake-up therefore stalls a simulated member just as it would in production. Any thread
-//! may also stall for minutes, with or without holding the lock of its part.
+//! Each thread runs one [`Part`] of the runtime, in bounded steps that are called *turns*. A thread
+//! gets a turn only when it is woken or its deadline passes, and then after a random delay. A
+//! missing wake-up therefore stalls a simulated member just as it would in production. Any thread
+//! may also stall for minutes, with or without holding its lock.
 
 use std::time::Duration;
 
@@ -14,20 +15,20 @@ use crate::bug::Bug;
 use crate::ctx::SimContext;
 use crate::plan::{MS, SECOND, Time, pick};
 
-/// The simulated thread of a part.
+/// A simulated thread, which runs one [`Part`] of the runtime.
 pub(super) struct SimThread {
     name: PartName,
     part: Box<dyn Part>,
     next_turn: NextTurn,
-    /// Whether an event for the next turn is scheduled.
+    /// Whether an event that runs the thread is scheduled.
     is_runnable: bool,
     /// Deadline for which a timer is scheduled.
     timer: Option<Duration>,
-    /// Whether the thread is suspended and gets no turns.
+    /// Whether the thread is suspended.
     is_stalled: bool,
-    /// Whether a turn became due during the stall.
+    /// Whether the thread should have run while it was suspended.
     has_missed_turn: bool,
-    /// Maximum additional latency of each turn. Nonzero only while the thread is slowed down.
+    /// Maximum extra delay each time the thread runs. Nonzero only while it is slowed down.
     max_extra_latency: Time,
 }
 
@@ -51,24 +52,24 @@ impl SimThread {
 }
 
 impl RunningNode {
-    /// Schedules a turn for each thread that was woken or still has work to do.
+    /// Schedules each thread that was woken or still has work to do.
     pub(super) fn schedule_threads(&mut self, ctx: &mut SimContext) {
         for thread_index in 0..self.threads.len() {
             let thread = &self.threads[thread_index];
             let is_woken = thread.waits_for_input() && thread.part.inbox().take_wakeup();
             if is_woken || !thread.is_runnable && matches!(thread.next_turn, NextTurn::Now) {
-                let delay =
-                    self.draw_latency(ctx, thread.name) + ctx.jitter(thread.max_extra_latency);
+                let delay = self.random_thread_latency(ctx, thread.name)
+                    + ctx.random_delay(thread.max_extra_latency);
                 self.threads[thread_index].is_runnable = true;
                 self.schedule_after(ctx, delay, NodeEvent::Turn(thread_index));
             }
         }
     }
 
-    /// Returns the time from a wake-up to the end of the turn.
-    fn draw_latency(&self, ctx: &mut SimContext, name: PartName) -> Time {
+    /// Returns a random time from a thread's wake-up until it has finished one step of work.
+    fn random_thread_latency(&self, ctx: &mut SimContext, name: PartName) -> Time {
         match name {
-            // An occasional delay lets more input accumulate before the turn.
+            // An occasional delay lets more input accumulate before the thread runs.
             PartName::Consensus if ctx.rng.one_in(8) => ctx.rng.below(2 * MS),
             PartName::Consensus => 0,
             PartName::Log if ctx.sync_time_min > 0 => {
@@ -90,8 +91,8 @@ impl RunningNode {
         }
     }
 
-    /// Suspends a part's thread for `duration`, or only slows it down if `is_slow` is set. Usually
-    /// the thread holds its lock meanwhile, which for the consensus thread is the Raft lock.
+    /// Suspends a thread for `duration`, or only slows it down if `is_slow` is set. Usually the
+    /// thread holds its lock meanwhile, which for the consensus thread is the Raft lock.
     pub(super) fn stall(
         &mut self,
         ctx: &mut SimContext,
@@ -118,11 +119,17 @@ impl RunningNode {
         } else {
             "fault: thread slow"
         });
-        let details = (thread.max_extra_latency / MS, holds_lock);
-        ctx.log(|| format!("{name:?} of {} stalls for {} ms {details:?}", self.id, duration / MS));
+        let extra_latency_ms = thread.max_extra_latency / MS;
+        ctx.log(|| {
+            format!(
+                "{name:?} of {} stalls for {} ms ({extra_latency_ms}, {holds_lock})",
+                self.id,
+                duration / MS
+            )
+        });
 
         if holds_lock {
-            self.observer.locked_parts.lock().push(name);
+            self.observer.threads_holding_locks.lock().push(name);
             if name == PartName::Consensus {
                 self.member.hold_raft_lock();
             }
@@ -152,13 +159,13 @@ impl RunningNode {
         }
 
         ctx.log(|| format!("{:?} of {} goes on", thread.name, self.id));
-        self.observer.locked_parts.lock().retain(|name| *name != thread.name);
+        self.observer.threads_holding_locks.lock().retain(|name| *name != thread.name);
         if std::mem::take(&mut thread.has_missed_turn) {
             self.schedule_after(ctx, 0, NodeEvent::Turn(thread_index));
         }
     }
 
-    pub(super) fn run_turn(&mut self, ctx: &mut SimContext, thread_index: usize) {
+    pub(super) fn run_thread_once(&mut self, ctx: &mut SimContext, thread_index: usize) {
         let thread = &mut self.threads[thread_index];
         if thread.is_stalled {
             thread.is_runnable = true;
@@ -167,11 +174,14 @@ impl RunningNode {
         }
 
         let name = self.threads[thread_index].name;
-        self.inject_faults_before_turn(ctx, name);
+        self.maybe_cut_power_before_thread_runs(ctx, name);
         let had_pending_rows =
             name == PartName::Committer && self.handle().backend().pending_ops() > 0;
-        let old_records =
-            if name == PartName::Log { self.records_if_snapshot_overtaken() } else { None };
+        let old_snapshot_indexes = if name == PartName::Log {
+            self.snapshot_records_if_local_snapshot_is_stale()
+        } else {
+            None
+        };
 
         let thread = &mut self.threads[thread_index];
         thread.is_runnable = false;
@@ -196,12 +206,13 @@ impl RunningNode {
             self.check_conf_state_row(ctx);
         }
         if name == PartName::Log {
-            self.check_log_turn(ctx, old_records);
+            self.check_snapshot_record_order(ctx, old_snapshot_indexes);
         }
     }
 
-    /// Makes power failures more likely during the rare turns in which the order of writes matters.
-    fn inject_faults_before_turn(&mut self, ctx: &mut SimContext, name: PartName) {
+    /// Makes power failures more likely during rare operations in which the order of writes
+    /// matters.
+    fn maybe_cut_power_before_thread_runs(&mut self, ctx: &mut SimContext, name: PartName) {
         match name {
             PartName::Log if self.is_installing_snapshot() => self.maybe_cut_power(ctx, 3, 14),
             PartName::Apply if self.is_installing_snapshot() => self.maybe_cut_power(ctx, 5, 6),
@@ -241,7 +252,7 @@ impl RunningNode {
             // The machine was suspended, or its clock has slowed down.
             self.set_timer(ctx, thread_index, deadline);
         } else if thread.name == PartName::Consensus && thread.max_extra_latency == 0 {
-            self.run_turn(ctx, thread_index);
+            self.run_thread_once(ctx, thread_index);
         } else {
             thread.next_turn = NextTurn::Now;
         }
@@ -253,23 +264,24 @@ impl RunningNode {
         let id = self.id;
         let next_round = self.member.next_replication_round();
         let deferred_proposals = self.member.deferred_proposal_count();
-        let mut wakes_for_round = false;
+        let mut has_wakeup_for_replication = false;
 
         for thread in &self.threads {
             let name = thread.name;
             let is_sleeping = thread.waits_for_input();
             let is_inbox_empty = thread.part.inbox().is_empty();
-            let awaits_round = name == PartName::Consensus && next_round.is_some();
+            let awaits_replication_round = name == PartName::Consensus && next_round.is_some();
             assert!(
-                !is_sleeping || is_inbox_empty || awaits_round,
+                !is_sleeping || is_inbox_empty || awaits_replication_round,
                 "{name:?} of {id} sleeps with work queued"
             );
             if matches!(name, PartName::Consensus | PartName::Log) {
-                wakes_for_round |=
+                has_wakeup_for_replication |=
                     !is_sleeping || thread.timer.is_some() && thread.timer <= next_round;
             }
 
-            // `SnapshotAhead` skips a commit, but should be caught through its bad snapshot.
+            // Exempt `Bug::SnapshotAhead`. It skips a commit and so would fail this check, but the
+            // point of that bug is to test whether the checkers notice its bad snapshot.
             let sleeps_forever =
                 is_sleeping && thread.timer.is_none() && !ctx.has_bug(Bug::SnapshotAhead);
             if name == PartName::Committer && sleeps_forever {
@@ -282,12 +294,12 @@ impl RunningNode {
         }
 
         assert!(
-            wakes_for_round || next_round.is_none(),
+            has_wakeup_for_replication || next_round.is_none(),
             "no thread of {id} wakes up for the next round"
         );
         assert!(
             deferred_proposals == 0 || next_round.is_some(),
-            "{id} keeps proposals without a next round"
+            "{id} defers proposals without scheduling a replication round"
         );
     }
 }

@@ -17,6 +17,12 @@ const UNSAVED_SNAPSHOTS_MAX: usize = 2;
 /// earlier responses by up to 5 s, and each may trigger a transfer that takes up to 10 s.
 const IN_FLIGHT_GRACE_PERIOD: Time = 15 * SECOND;
 
+/// When a snapshot arrived, and the term of the leader that sent it.
+struct SnapshotArrival {
+    leader_term: Term,
+    time: Time,
+}
+
 /// Tracks the snapshots that one process takes and receives.
 #[derive(Default)]
 pub(super) struct SnapshotTracker {
@@ -27,15 +33,15 @@ pub(super) struct SnapshotTracker {
     /// Minimum index of the local snapshot that is being taken, if any.
     pub(super) requested_index: Option<Index>,
     last_received_index: Index,
-    /// The leader's term and the arrival time of each snapshot since the log thread's last turn.
-    unsaved_arrivals: Vec<(Term, Time)>,
+    /// The snapshots that have arrived since the log thread last ran.
+    unsaved_arrivals: Vec<SnapshotArrival>,
 }
 
 impl RunningNode {
     /// Sometimes stalls the log thread when a snapshot arrives, as syncing a large database can.
     pub(super) fn maybe_stall_log(&mut self, ctx: &mut SimContext) {
-        if ctx.plan.stalling_parts.contains(&PartName::Log) && ctx.rng.one_in(3) {
-            let duration = ctx.jitter(150 * SECOND);
+        if ctx.plan.stallable_threads.contains(&PartName::Log) && ctx.rng.one_in(3) {
+            let duration = ctx.random_delay(150 * SECOND);
             self.stall(ctx, PartName::Log, duration, false);
         }
     }
@@ -46,16 +52,16 @@ impl RunningNode {
         self.snapshots.requested_index = Some(index);
 
         let may_stall =
-            ctx.are_faults_enabled && ctx.plan.stalling_parts.contains(&PartName::Committer);
+            ctx.are_faults_enabled && ctx.plan.stallable_threads.contains(&PartName::Committer);
         if may_stall && self.status.role == Role::Follower && ctx.rng.one_in(4) {
             // The stall has to outlast the isolation, and then the transfer of the snapshot.
-            let duration = ctx.jitter(100 * SECOND);
+            let duration = ctx.random_delay(100 * SECOND);
             self.stall(ctx, PartName::Committer, duration, false);
             ctx.schedule.push_after(0, Event::Isolate(self.id));
         }
     }
 
-    /// Checks that a follower whose log hangs does not collect copies of the database.
+    /// Checks that a follower whose log thread hangs does not accumulate copies of the database.
     pub(super) fn check_received_snapshot(
         &mut self,
         ctx: &mut SimContext,
@@ -67,26 +73,26 @@ impl RunningNode {
             &mut self.snapshots;
         received_indexes.push(index);
         *last_received_index = index;
-        unsaved_arrivals.push((term, ctx.now()));
+        unsaved_arrivals.push(SnapshotArrival { leader_term: term, time: ctx.now() });
 
         let mut arrival_times = unsaved_arrivals
             .iter()
-            .filter(|(leader_term, _)| *leader_term == term)
-            .map(|(_, arrival)| *arrival);
+            .filter(|arrival| arrival.leader_term == term)
+            .map(|arrival| arrival.time);
         let first_arrival = arrival_times.next().expect("an arrival was just recorded");
-        let count = 1 + arrival_times
+        let unsaved_count = 1 + arrival_times
             .filter(|arrival| *arrival > first_arrival + IN_FLIGHT_GRACE_PERIOD)
             .count();
         assert!(
-            count <= UNSAVED_SNAPSHOTS_MAX,
-            "{count} snapshots wait for the log of {}",
+            unsaved_count <= UNSAVED_SNAPSHOTS_MAX,
+            "{unsaved_count} snapshots wait for the log of {}",
             self.id
         );
     }
 
     /// Returns the WAL's snapshot records if they include a leader's snapshot while an older local
     /// snapshot is still being taken.
-    pub(super) fn records_if_snapshot_overtaken(&self) -> Option<Vec<Index>> {
+    pub(super) fn snapshot_records_if_local_snapshot_is_stale(&self) -> Option<Vec<Index>> {
         let received_index = self.snapshots.last_received_index;
         if self.snapshots.requested_index? >= received_index {
             return None;
@@ -95,9 +101,13 @@ impl RunningNode {
     }
 
     /// Checks that the log thread did not record a snapshot after a newer one, because etcd starts
-    /// from the last record. `old_records` is what [`RunningNode::records_if_snapshot_overtaken`]
-    /// returned before the turn.
-    pub(super) fn check_log_turn(&mut self, ctx: &mut SimContext, old_records: Option<Vec<Index>>) {
+    /// from the last record. `old_records` is the result of
+    /// [`RunningNode::snapshot_records_if_local_snapshot_is_stale`] before the log thread ran.
+    pub(super) fn check_snapshot_record_order(
+        &mut self,
+        ctx: &mut SimContext,
+        old_records: Option<Vec<Index>>,
+    ) {
         self.snapshots.unsaved_arrivals.clear();
         let Some(old_records) = old_records else { return };
 
@@ -108,7 +118,7 @@ impl RunningNode {
             let is_late = index < received_index && !old_records.contains(&index);
             assert!(
                 !is_late,
-                "{id} records the snapshot at {index} behind that at {received_index}"
+                "{id} records the snapshot at {index} after the one at {received_index}"
             );
         }
     }

@@ -11,7 +11,7 @@ use super::paths::snap_dir;
 use super::{ExitReason, NodeEvent, RunningNode};
 use crate::bug::Bug;
 use crate::ctx::SimContext;
-use crate::net::{Delivery, Packet};
+use crate::net::{MessageDelivery, Packet};
 use crate::plan::{MS, SECOND};
 use crate::schedule::ANY_INCARNATION;
 
@@ -38,9 +38,9 @@ impl RunningNode {
             return;
         }
 
-        match ctx.net.draw_delivery(&ctx.plan, &mut ctx.rng, &message) {
-            Delivery::Lost => self.report_send_failure(ctx, peer, db.is_some()),
-            Delivery::Arrives { delay, duplicate_delay } => {
+        match ctx.net.decide_delivery(&ctx.plan, &mut ctx.rng, &message) {
+            MessageDelivery::Lost => self.report_send_failure(ctx, peer, db.is_some()),
+            MessageDelivery::Arrives { delay, duplicate_delay } => {
                 if let Some(duplicate_delay) = duplicate_delay {
                     let packet = Packet { message: message.clone(), db: None, incarnation };
                     ctx.schedule_on_node(
@@ -130,8 +130,8 @@ impl RunningNode {
             }
         }
 
-        // Processing a message inline on the peer thread takes no simulated time. Otherwise it
-        // goes through the consensus and log threads, as with a slow disk or a contended lock.
+        // Choose who processes the message. The peer thread does it inline, in no simulated time.
+        // The consensus and log threads take over when the disk is slow or the Raft lock is taken.
         let is_append = !message.entries.is_empty();
         let uses_consensus_thread = self.disk_slowdown > 1
             || ctx.sync_time_min > 0
@@ -177,8 +177,8 @@ impl RunningNode {
         let write_result = if ctx.has_bug(Bug::UnsyncedReceive) {
             super::planted::receive_unsynced(&*disk, index, db)
         } else {
-            let serial = ctx.next_id();
-            SnapshotReceiver::create(disk, snap_dir(), index, serial).and_then(|mut file| {
+            let transfer_id = ctx.next_id();
+            SnapshotReceiver::create(disk, snap_dir(), index, transfer_id).and_then(|mut file| {
                 for chunk in db.chunks(CHUNK_BYTES) {
                     file.write(chunk)?;
                 }

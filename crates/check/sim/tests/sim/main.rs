@@ -1,4 +1,4 @@
 //! Short runs of the simulator, and tests of its exit codes.
 
 mod exit_codes;
-mod short;
+mod fixed_seeds;

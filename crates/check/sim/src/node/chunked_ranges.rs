@@ -17,7 +17,7 @@ use crate::plan::{SECOND, Time, pick};
 pub(super) const INTERVAL_MAX: Time = 10 * SECOND;
 
 /// A range response that is being read chunk by chunk.
-pub(super) struct ChunkedList {
+pub(super) struct ChunkedRangeRead {
     request: pb::RangeRequest,
     /// The response, containing the chunks read so far.
     reply: RangeReply,
@@ -30,11 +30,14 @@ pub(super) struct ChunkedList {
 
 impl RunningNode {
     /// Starts a list, or reads the next chunk of the current one.
-    pub(super) fn continue_list(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
+    pub(super) fn continue_chunked_range(
+        &mut self,
+        ctx: &mut SimContext,
+    ) -> Result<(), ExitReason> {
         self.list = match self.list.take() {
             _ if self.may_be_damaged => None,
             Some(list) => self.read_chunk(ctx, list).map_err(ExitReason::disk)?,
-            None => self.start_list(ctx),
+            None => self.start_chunked_range(ctx),
         };
 
         let max_delay = match self.list {
@@ -46,7 +49,7 @@ impl RunningNode {
         Ok(())
     }
 
-    fn start_list(&self, ctx: &mut SimContext) -> Option<ChunkedList> {
+    fn start_chunked_range(&self, ctx: &mut SimContext) -> Option<ChunkedRangeRead> {
         let view = self.handle().view();
         let oldest_revision = view.compact_revision().max(1);
         let past_revision =
@@ -64,19 +67,19 @@ impl RunningNode {
         let (reply, chunks) = plan.expect("the index has the length of each small row");
         let announced_bytes = chunks.remaining_bytes();
         let install_count = self.snapshots.install_count;
-        Some(ChunkedList { request, reply, chunks, announced_bytes, install_count })
+        Some(ChunkedRangeRead { request, reply, chunks, announced_bytes, install_count })
     }
 
     /// Reads one chunk and returns the list if more remain. After the last chunk, checks the reply.
     fn read_chunk(
         &self,
         ctx: &mut SimContext,
-        mut list: ChunkedList,
-    ) -> Result<Option<ChunkedList>, MvccError> {
+        mut list: ChunkedRangeRead,
+    ) -> Result<Option<ChunkedRangeRead>, MvccError> {
         // Sometimes keep the old view, as happens when a chunk has to wait for the read pool.
         if !ctx.rng.one_in(3) {
-            let has_moved = list.chunks.switch_view(self.handle().view());
-            if !has_moved {
+            let has_switched_view = list.chunks.switch_view(self.handle().view());
+            if !has_switched_view {
                 ctx.stats.increment("pieces read behind a compaction");
                 if ctx.has_bug(Bug::ListMixesRevisions) {
                     self.restart_at_newest_revision(&mut list)?;
@@ -94,12 +97,17 @@ impl RunningNode {
 
         ctx.checkers.kv.check_range_content(self.id, &list.request, &list.reply);
         let response = pb::RangeResponse { kvs: decode_kvs(&list.reply), ..Default::default() };
-        assert_eq!(response.encoded_len(), list.announced_bytes, "{} announces a length", self.id);
+        assert_eq!(
+            response.encoded_len(),
+            list.announced_bytes,
+            "{} announced a wrong length",
+            self.id
+        );
         Ok(None)
     }
 
     /// Implements [`Bug::ListMixesRevisions`]: reads the remaining keys at the newest revision.
-    fn restart_at_newest_revision(&self, list: &mut ChunkedList) -> Result<(), MvccError> {
+    fn restart_at_newest_revision(&self, list: &mut ChunkedRangeRead) -> Result<(), MvccError> {
         let mut request = pb::RangeRequest { revision: 0, ..list.request.clone() };
         if let Some(last_kv) = decode_kvs(&list.reply).pop() {
             request.key = [&last_kv.key[..], b"\0"].concat().into();

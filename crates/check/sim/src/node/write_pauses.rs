@@ -41,16 +41,17 @@ impl WritePause {
 }
 
 impl RunningNode {
-    /// Reports the last write to the checker once the pause is long enough and the log is idle. Any
-    /// other part may lag. `old_status` is Raft's status before the current event.
+    /// Reports the last write to the checker once the member has been idle long enough to sync its
+    /// commit index. The log thread must have finished its work, but other threads may lag.
+    /// `old_status` is Raft's status before the current event.
     pub(super) fn check_write_pause(&mut self, ctx: &mut SimContext, old_status: &RaftNodeStatus) {
         let durable_commit = |status: &RaftNodeStatus| status.commit.min(status.durable);
         if durable_commit(old_status) != durable_commit(&self.status) {
             self.write_pause.idle_ticks = 0;
         }
 
-        // Allow two extra ticks: the first may share a turn with the commit, and only the second
-        // notices it.
+        // Allow two extra ticks. The first may be processed together with the commit, in which
+        // case the runtime notices the commit only at the second.
         let required_ticks =
             2 + (ctx.plan.db_commit_interval + SYNC_MARGIN).div_ceil(ctx.plan.tick_interval);
         if self.write_pause.idle_ticks >= required_ticks

@@ -1,4 +1,4 @@
-//! Tracks proposals that have not left their member yet, in case their callers give up.
+//! Tracks proposals that a member has not appended or forwarded yet, in case their callers give up.
 //!
 //! As in etcd, a proposal that is waiting for a leader must be dropped when its caller gives up.
 //! Otherwise it could, for example, acquire a lock for a call that has already failed.
@@ -40,7 +40,7 @@ impl WaitingProposals {
         for (id, abandoned_at) in std::mem::take(&mut self.leaderless) {
             if abandoned_at.is_some_and(|abandoned_at| abandoned_at + tick <= now) {
                 ctx.stats.increment("proposals abandoned without a leader");
-                ctx.checkers.record_abandoned(id);
+                ctx.checkers.record_abandoned_proposal(id);
             }
         }
     }

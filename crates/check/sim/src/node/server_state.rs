@@ -11,13 +11,20 @@ use super::{NodeEvent, RunningNode};
 use crate::ctx::SimContext;
 use crate::plan::{MS, SECOND, Time, pick};
 
+/// A moment at which a member was the leader but did not accept clients yet.
+#[derive(Clone, Copy)]
+struct LeaderUnavailability {
+    term: Term,
+    start_time: Time,
+}
+
 /// The state of the client-facing server that would wrap the member in production.
 #[derive(Default)]
 pub(super) struct ServerState {
     is_ready: bool,
     is_listening: bool,
-    /// Term and time of the last event, if the member was then a leader that accepted no clients.
-    unavailable_leader_since: Option<(Term, Time)>,
+    /// Set if, at the last event, the member was a leader that accepted no clients.
+    leader_unavailability: Option<LeaderUnavailability>,
 }
 
 impl ServerState {
@@ -29,15 +36,15 @@ impl ServerState {
 impl RunningNode {
     /// Starts accepting clients and counting down leases.
     pub(super) fn start_listening(&mut self) {
-        self.service.is_listening = true;
+        self.server.is_listening = true;
         self.handle().start_lease_countdown();
     }
 
     /// Schedules the listeners to open once the member is ready. Until they do, reports to the
     /// lease checker how long the newest leader has been unavailable to clients.
     pub(super) fn update_server_state(&mut self, ctx: &mut SimContext) {
-        if !self.service.is_ready && self.member.is_ready() {
-            self.service.is_ready = true;
+        if !self.server.is_ready && self.member.is_ready() {
+            self.server.is_ready = true;
             // The thread that opens the listeners may stall too.
             let max_delay = pick(&mut ctx.rng, &[MS, MS, 10 * SECOND]);
             let delay = ctx.rng.below(max_delay);
@@ -48,14 +55,15 @@ impl RunningNode {
         let now = ctx.now();
         let is_newest_leader =
             self.status.role == Role::Leader && ctx.checkers.raft.is_newest_term(term);
-        let is_unavailable = is_newest_leader && !self.service.accepts_clients();
-        if let Some((old_term, start)) = self.service.unavailable_leader_since
+        let is_unavailable = is_newest_leader && !self.server.accepts_clients();
+        if let Some(unavailability) = self.server.leader_unavailability
             && is_newest_leader
-            && old_term == term
+            && unavailability.term == term
         {
-            ctx.checkers.leases.record_leader_unavailable(start, now);
+            ctx.checkers.leases.record_leader_unavailable(unavailability.start_time, now);
         }
-        self.service.unavailable_leader_since = is_unavailable.then_some((term, now));
+        self.server.leader_unavailability =
+            is_unavailable.then_some(LeaderUnavailability { term, start_time: now });
     }
 
     /// Checks that a member exits on a full disk only if it has no space for a committed entry. If
@@ -63,15 +71,15 @@ impl RunningNode {
     pub(super) fn check_full_disk_exit(&self, ctx: &mut SimContext) {
         ctx.stats.increment("exits for a full disk");
 
-        let space = self.member.disk_space_status();
+        let disk_status = self.member.disk_space_status();
         let status = self.handle().raft_status();
-        let overlay_max = ctx.plan.limits.buffered_rows_limit_on_full_disk();
-        let is_out_of_space =
-            space.is_log_waiting || self.handle().backend().pending_bytes() >= overlay_max;
+        let buffered_row_bytes_max = ctx.plan.limits.buffered_rows_limit_on_full_disk();
+        let is_out_of_space = disk_status.is_log_waiting
+            || self.handle().backend().pending_bytes() >= buffered_row_bytes_max;
         let is_lagging = status.applied < status.committed;
         assert!(
             is_out_of_space && is_lagging,
-            "{} exits, although it keeps up or has room",
+            "{} exits, although it is not lagging or has free disk space",
             self.id
         );
     }

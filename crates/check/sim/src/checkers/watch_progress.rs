@@ -3,12 +3,12 @@
 
 use mainstay_types::limits::WATCH_COMMANDS_WAITING_MAX;
 
-/// Maximum number of times that the hub may advance while a progress notification is overdue.
+/// Maximum number of new revisions that the watch hub may publish while it owes a notification.
 const LATE_REVISIONS_MAX: usize = 3;
 
 /// Tracks the progress requests sent since the last progress notification.
 #[derive(Debug, Default)]
-pub(crate) struct ProgressChecker {
+pub(crate) struct WatchProgressChecker {
     request_count: usize,
     /// Once the hub reaches this revision, it owes a response to a request that it has dequeued.
     due_revision: Option<i64>,
@@ -16,7 +16,7 @@ pub(crate) struct ProgressChecker {
     late_revisions: usize,
 }
 
-impl ProgressChecker {
+impl WatchProgressChecker {
     pub(crate) fn record_request(&mut self) {
         self.request_count += 1;
     }
@@ -25,13 +25,15 @@ impl ProgressChecker {
     /// member's watch hub, or `None` if a watcher is unsynced.
     pub(crate) fn check_not_overdue(&mut self, store_revision: i64, hub_revision: Option<i64>) {
         let Some(hub_revision) = hub_revision else {
-            // A watcher that reads history gets no notification, and may end up ahead of the hub.
+            // Restart the check. A watcher that is catching up gets no notification, and may end up
+            // ahead of the hub.
             self.due_revision = None;
             self.late_revisions = 0;
             return;
         };
 
-        // Only more requests than the queue can hold prove that the hub has dequeued one.
+        // The requests may all still be in the command queue. Only once there are more than the
+        // queue can hold is it certain that the hub has seen one.
         if self.request_count <= WATCH_COMMANDS_WAITING_MAX {
             return;
         }

@@ -29,7 +29,7 @@ pub(crate) struct RegisterCall {
 
 /// Result of the linearizability search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum LinearizabilityVerdict {
     Linearizable,
     Violation,
     StepLimit,
@@ -79,7 +79,10 @@ impl SearchState {
 }
 
 /// Checks whether the calls on one initially empty register are linearizable.
-pub(crate) fn check_linearizable(mut calls: Vec<RegisterCall>, steps_max: usize) -> Verdict {
+pub(crate) fn check_linearizable(
+    mut calls: Vec<RegisterCall>,
+    steps_max: usize,
+) -> LinearizabilityVerdict {
     // A read without a reply proves nothing.
     calls.retain(|call| {
         call.completed_at.is_some() || !matches!(call.operation, RegisterOperation::Get(_))
@@ -92,14 +95,14 @@ pub(crate) fn check_linearizable(mut calls: Vec<RegisterCall>, steps_max: usize)
     while let Some(state) = stack.pop() {
         steps += 1;
         if steps > steps_max {
-            return Verdict::StepLimit;
+            return LinearizabilityVerdict::StepLimit;
         }
 
         let unplaced_indexes = (state.first_unplaced..calls.len())
             .filter(|index| !state.placed_indexes.contains(index));
         // A call cannot come next if it was invoked after another unplaced call had completed.
         let deadline = unplaced_indexes.clone().filter_map(|index| calls[index].completed_at).min();
-        let Some(deadline) = deadline else { return Verdict::Linearizable };
+        let Some(deadline) = deadline else { return LinearizabilityVerdict::Linearizable };
 
         for index in unplaced_indexes {
             let call = calls[index];
@@ -114,7 +117,7 @@ pub(crate) fn check_linearizable(mut calls: Vec<RegisterCall>, steps_max: usize)
         }
     }
 
-    Verdict::Violation
+    LinearizabilityVerdict::Violation
 }
 
 #[cfg(test)]
@@ -131,47 +134,47 @@ mod tests {
     fn linearizability_check_rejects_stale_read_after_put() {
         let put = call(1, 2, RegisterOperation::Put(7));
         let valid_history = vec![put, call(3, 4, RegisterOperation::Get(Some(7)))];
-        assert_eq!(check_linearizable(valid_history, 1000), Verdict::Linearizable);
+        assert_eq!(check_linearizable(valid_history, 1000), LinearizabilityVerdict::Linearizable);
 
         let stale_history = vec![put, call(3, 4, RegisterOperation::Get(None))];
-        assert_eq!(check_linearizable(stale_history, 1000), Verdict::Violation);
+        assert_eq!(check_linearizable(stale_history, 1000), LinearizabilityVerdict::Violation);
     }
 
     #[test]
-    fn linearizability_check_rejects_old_value_after_concurrent_put_was_read() {
+    fn history_that_reads_old_value_after_new_value_is_not_linearizable() {
         let put = call(1, 9, RegisterOperation::Put(7));
         let old_value_read = call(2, 3, RegisterOperation::Get(None));
         let new_value_read = call(4, 5, RegisterOperation::Get(Some(7)));
         assert_eq!(
             check_linearizable(vec![put, old_value_read, new_value_read], 1000),
-            Verdict::Linearizable
+            LinearizabilityVerdict::Linearizable
         );
 
         let stale_read = call(6, 7, RegisterOperation::Get(None));
         assert_eq!(
             check_linearizable(vec![put, old_value_read, new_value_read, stale_read], 1000),
-            Verdict::Violation
+            LinearizabilityVerdict::Violation
         );
     }
 
     #[test]
-    fn linearizability_check_allows_timed_out_put_to_apply_late_or_never() {
+    fn timed_out_put_may_take_effect_late_or_never() {
         let timed_out_put = call(1, 0, RegisterOperation::Put(7));
         let new_value_read = call(50, 51, RegisterOperation::Get(Some(7)));
         let empty_read = call(50, 51, RegisterOperation::Get(None));
         assert_eq!(
             check_linearizable(vec![timed_out_put, new_value_read], 1000),
-            Verdict::Linearizable
+            LinearizabilityVerdict::Linearizable
         );
         assert_eq!(
             check_linearizable(vec![timed_out_put, empty_read], 1000),
-            Verdict::Linearizable
+            LinearizabilityVerdict::Linearizable
         );
 
         let stale_read = call(60, 61, RegisterOperation::Get(None));
         assert_eq!(
             check_linearizable(vec![timed_out_put, new_value_read, stale_read], 1000),
-            Verdict::Violation
+            LinearizabilityVerdict::Violation
         );
     }
 }

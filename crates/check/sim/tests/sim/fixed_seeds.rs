@@ -11,7 +11,7 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 /// rarest event takes hundreds of seeds, so [`SEEDS`] starts near a seed that triggers it.
 const EXTRA_SEEDS_MAX: u64 = 260;
 
-/// Events that must occur, because a run without them proves nothing.
+/// Counters that must be nonzero, to prove that the seeds exercise the situations they should test.
 const REQUIRED_EVENTS: [&str; 42] = [
     "members stopped for lost entries",
     "members stopped for divergence",
@@ -98,7 +98,7 @@ const SEEDS_PER_BUG_MAX: u64 = 1000;
 
 /// Returns the seed that caught this bug according to `BUGS.md`. The search starts there, so a
 /// stale number only costs time.
-fn first_seed(bug: Bug) -> u64 {
+fn documented_failing_seed(bug: Bug) -> u64 {
     let bug_table = include_str!("../../BUGS.md");
     let row = bug_table.lines().find(|row| row.starts_with(&format!("| `{}` |", bug.name())));
     let seed_count = row.and_then(|row| row.split('|').nth(4)?.trim().parse::<u64>().ok());
@@ -109,7 +109,8 @@ fn first_seed(bug: Bug) -> u64 {
 fn simulation_catches_every_planted_bug() {
     let mut failing_seeds = BTreeMap::new();
     for bug in Bug::ALL.iter().copied() {
-        let failing_seed = (first_seed(bug)..first_seed(bug) + SEEDS_PER_BUG_MAX)
+        let failing_seed = (documented_failing_seed(bug)
+            ..documented_failing_seed(bug) + SEEDS_PER_BUG_MAX)
             .find(|seed| run(SimOptions { bug: Some(bug), ..options_for_seed(*seed) }).is_err());
         failing_seeds.insert(bug.name(), failing_seed);
     }
@@ -119,7 +120,7 @@ fn simulation_catches_every_planted_bug() {
 }
 
 #[test]
-fn bugs_md_lists_every_planted_bug() {
+fn every_planted_bug_is_documented() {
     let bug_table = include_str!("../../BUGS.md");
     for bug in Bug::ALL {
         assert!(

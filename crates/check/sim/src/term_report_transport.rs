@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 
 /// A transport that sends nothing and responds to term queries with prepared reports.
 #[derive(Default)]
-pub(crate) struct PreparedReplies {
+pub(crate) struct TermReportTransport {
     pub(crate) reports: BTreeMap<MemberId, TermReport>,
     /// The peers that the most recent term query was addressed to.
     pub(crate) queried_peers: Mutex<Vec<MemberId>>,
 }
 
-impl Transport for PreparedReplies {
+impl Transport for TermReportTransport {
     fn send(&self, _: Vec<Message>) {}
 
     fn send_snapshot(&self, _: Message, _: std::sync::Arc<dyn DbCopy>) {}
