@@ -10,7 +10,7 @@ pub mod insight_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Each call responds for one member, and needs no leader.
+    /// Each call reports on the member that serves it, and works without a leader.
     #[derive(Debug, Clone)]
     pub struct InsightClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -80,7 +80,7 @@ pub mod insight_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns the sizes below a prefix. Needs read permission for the whole prefix.
+        /// Returns the space used under a prefix. Needs read permission for the whole prefix.
         pub async fn usage(
             &mut self,
             request: impl tonic::IntoRequest<::mainstay_proto::mainstaypb::UsageRequest>,
@@ -102,7 +102,7 @@ pub mod insight_client {
             req.extensions_mut().insert(GrpcMethod::new("mainstaypb.Insight", "Usage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Finds keys below a prefix. Needs read permission for the whole prefix.
+        /// Finds keys under a prefix. Needs read permission for the whole prefix.
         pub async fn keys(
             &mut self,
             request: impl tonic::IntoRequest<::mainstay_proto::mainstaypb::KeysRequest>,
@@ -151,7 +151,7 @@ pub mod insight_client {
                 .insert(GrpcMethod::new("mainstaypb.Insight", "History"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns who has written revisions, and when. This call and the following ones are for root.
+        /// Returns who wrote each revision, and when. This and all following calls need the root role.
         pub async fn writers(
             &mut self,
             request: impl tonic::IntoRequest<
@@ -178,7 +178,7 @@ pub mod insight_client {
                 .insert(GrpcMethod::new("mainstaypb.Insight", "Writers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the traffic, the slow requests and the events of a span of time.
+        /// Returns the traffic, slow requests and events in a time range.
         pub async fn activity(
             &mut self,
             request: impl tonic::IntoRequest<
@@ -259,7 +259,7 @@ pub mod insight_client {
                 .insert(GrpcMethod::new("mainstaypb.Insight", "LeaseGroups"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes settings until the member restarts: all of them, or none.
+        /// Changes settings atomically. The changes are lost when the member restarts.
         pub async fn change_settings(
             &mut self,
             request: impl tonic::IntoRequest<
@@ -299,7 +299,7 @@ pub mod upgrade_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Versions hold: only Finalize raises the version of a cluster that has one.
+    /// Explicit upgrades. Once a cluster has a version, only Finalize raises it.
     #[derive(Debug, Clone)]
     pub struct UpgradeClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -393,7 +393,7 @@ pub mod upgrade_client {
             req.extensions_mut().insert(GrpcMethod::new("mainstaypb.Upgrade", "Status"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets the cluster's version to the lowest of its members'.
+        /// Sets the cluster version to the lowest version among the members.
         pub async fn finalize(
             &mut self,
             request: impl tonic::IntoRequest<
