@@ -169,9 +169,10 @@ fn find_election_cause(events: &[ReportedEvent], index: usize) -> ElectionCause 
     let find_on_old_leader =
         |kind| events_in_window(kind).find(|event| could_be_old_leader(event.member_id));
 
+    // Prefer stalls that began before the election. A later one may be its consequence.
     let longest_stall = events_in_window(EventKind::Delay)
         .filter(|event| could_be_old_leader(event.member_id))
-        .max_by_key(|event| event.stall_micros);
+        .max_by_key(|event| (event.time <= events[index].time, event.stall_micros));
     if let Some(stall) = longest_stall {
         return ElectionCause::Unplanned(format!("after {}", stall.text));
     }
@@ -269,7 +270,10 @@ mod tests {
             ..InspectedCluster::default()
         });
 
-        let election = events.last().expect("the election is the last event");
+        let election = events
+            .iter()
+            .find(|event| event.kind == EventKind::Election)
+            .expect("the election is listed");
         assert!(election.detail.ends_with(expected_cause), "{election:?}");
     }
 
@@ -289,9 +293,12 @@ mod tests {
     }
 
     #[test]
-    fn election_is_attributed_to_longest_stall() {
-        let delays =
-            [build_delay(Delay::Disk, 10_000, 600), build_delay(Delay::Paused, 18_000, 2000)];
+    fn election_is_attributed_to_longest_earlier_stall() {
+        let delays = [
+            build_delay(Delay::Disk, 10_000, 600),
+            build_delay(Delay::Paused, 18_000, 2000),
+            build_delay(Delay::Apply, 21_000, 3000),
+        ];
         assert_election_cause(&delays, "a pause of m1");
     }
 

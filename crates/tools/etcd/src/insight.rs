@@ -174,6 +174,9 @@ impl PeriodSampler {
         // This thread cannot measure pauses itself, because it also waits for the disk.
         let paused_time = self.handle.total_paused_time().saturating_sub(self.total_paused_time);
         self.total_paused_time += paused_time;
+        // Read these immediately, so that a pause and the delays it causes fall into one period.
+        let recent_delays = self.handle.recent_delays(period_length);
+        let end_ms = unix_now_ms();
 
         let previous_times = std::mem::replace(&mut self.process_times, ProcessTimes::read());
         let cpu_time = self.process_times.cpu.saturating_sub(previous_times.cpu);
@@ -185,9 +188,7 @@ impl PeriodSampler {
         } else {
             Duration::ZERO
         };
-        let recent_delays = self.handle.recent_delays(period_length);
 
-        let end_ms = unix_now_ms();
         let backend = self.handle.backend();
         let start_ms = end_ms - period_length.as_millis() as i64;
         let delays = [
