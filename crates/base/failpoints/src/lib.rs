@@ -26,7 +26,8 @@ mod terms;
 
 #[cfg(feature = "on")]
 pub use points::{
-    FailPointError, NAMES, clear, count, delay, hit, list, set, set_many, suppress_panics, terms,
+    FailPointError, NAMES, clear, delay, hit, list, set, set_many, suppress_panics, terms,
+    trigger_count,
 };
 
 /// Marks a place where a test can crash or delay the member.

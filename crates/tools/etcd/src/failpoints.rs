@@ -101,7 +101,7 @@ fn handle_request(method: &str, target: &str, body: &str) -> (&'static str, Stri
                 failpoints::list().into_iter().map(|(name, terms)| format!("{name}={terms}\n"));
             (OK, lines.collect())
         }
-        ("GET", Some(name)) => match failpoints::count(name) {
+        ("GET", Some(name)) => match failpoints::trigger_count(name) {
             Ok(count) => (OK, count.to_string()),
             Err(error) => (NOT_FOUND, format!("failed to GET: {error}\n")),
         },
