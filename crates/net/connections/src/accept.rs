@@ -368,7 +368,7 @@ async fn detect_protocol(
     };
     let Ok(peek_result) = tokio::time::timeout(timeout, RewindStream::peek_protocol(socket)).await
     else {
-        timeout_limit.record_refusal(admission.remote());
+        admission.client().record_refusal(timeout_limit);
         return Ok(None);
     };
     // A client that resets the connection without sending anything was only probing the port.
@@ -411,7 +411,7 @@ async fn tls_handshake(
 ) -> io::Result<Option<NegotiatedStream>> {
     let remote = admission.remote();
     let report_timeout = |_| {
-        Limit::HandshakeSeconds.record_refusal(remote);
+        admission.client().record_refusal(Limit::HandshakeSeconds);
         io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")
     };
     let handshake = async { TlsAcceptor::from(tls.reload_config().await).accept(io).await };
@@ -441,7 +441,7 @@ async fn tls_handshake(
         tokio::time::timeout(accept_loop.header_timeout, RewindStream::peek_protocol(stream));
     let peek_result = run_until_revoked(revocation_guard.as_ref(), peek_future).await;
     if matches!(peek_result, Some(Err(_))) {
-        Limit::HeaderSeconds.record_refusal(remote);
+        admission.client().record_refusal(Limit::HeaderSeconds);
     }
     let Some(Ok(Ok((protocol, io)))) = peek_result else { return Ok(None) };
     if protocol == DetectedProtocol::Closed {

@@ -28,10 +28,10 @@ use mainstay_types::limits::{
     CLIENT_PROGRESS_BYTES_MIN, CONNECTION_BYTES, RESET_CALLS_MAX, UNTRUSTED_GUARANTEED_BYTES,
 };
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
-use super::connection_permit::acquire_connection_permit;
+use super::connection_permit::ConnectionPermits;
 pub use open_request::{OpenRequest, TrackedResponse};
 
 /// How often a connection that is waiting for a slot tries to evict another one. The initial delay
@@ -55,10 +55,11 @@ pub fn configure_http2_limits<E>(
 ) {
     let window = stream_window(budget);
     let connection_window = (window * STREAM_WINDOWS_PER_CONNECTION as u32).min(i32::MAX as u32);
+    let max_header_bytes = budget.client_limits().get(Limit::HeaderBytes);
     builder
         .max_concurrent_streams(Some(max_concurrent_streams).filter(|max| *max < u32::MAX))
         .max_pending_accept_reset_streams(RESET_CALLS_MAX)
-        .max_header_list_size(u32::try_from(Limit::HeaderBytes.get()).unwrap_or(u32::MAX))
+        .max_header_list_size(u32::try_from(max_header_bytes).unwrap_or(u32::MAX))
         .initial_stream_window_size(window)
         .initial_connection_window_size(connection_window);
 }
@@ -67,7 +68,7 @@ pub fn configure_http2_limits<E>(
 pub struct AdmissionControl {
     budget: Arc<MemoryBudget>,
     stall_timeout: Duration,
-    descriptor_permits: Arc<Semaphore>,
+    descriptor_permits: ConnectionPermits,
     /// Untrusted connections that hold a slot, keyed by connection ID and thus oldest first.
     untrusted_connections: Mutex<BTreeMap<u64, UntrustedConnection>>,
     next_connection_id: AtomicU64,
@@ -87,11 +88,10 @@ impl AdmissionControl {
         max_connections: usize,
         stall_timeout: Duration,
     ) -> AdmissionControl {
-        let permit_count = max_connections.clamp(1, Semaphore::MAX_PERMITS);
         AdmissionControl {
             budget,
             stall_timeout,
-            descriptor_permits: Arc::new(Semaphore::new(permit_count)),
+            descriptor_permits: ConnectionPermits::new(max_connections),
             untrusted_connections: Mutex::default(),
             next_connection_id: AtomicU64::default(),
         }
@@ -143,9 +143,9 @@ impl std::fmt::Debug for ConnectionAdmission {
 }
 
 impl Default for ConnectionAdmission {
-    /// Creates the state for a trusted connection with a large budget of its own.
+    /// Creates a trusted connection that belongs to no member, for tests and the fuzzer.
     fn default() -> ConnectionAdmission {
-        let control = AdmissionControl::new(Arc::default(), 1, Duration::MAX);
+        let control = AdmissionControl::new(MemoryBudget::for_tests(), 1, Duration::MAX);
         let admission = ConnectionAdmission::new(&Arc::new(control), "");
         admission.mark_trusted();
         admission
@@ -273,9 +273,7 @@ impl ConnectionAdmission {
                 );
             }
             self.connection_memory.set(pending_memory.await.ok());
-            acquire_connection_permit(&control.descriptor_permits)
-                .await
-                .expect("the semaphore is never closed")
+            control.descriptor_permits.acquire().await
         };
 
         let permit = tokio::select! {

@@ -20,7 +20,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use mainstay_limits::Limit;
+use mainstay_limits::{ClientLimits, Limit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use hpack::DynamicTable;
@@ -36,10 +36,10 @@ pub struct AuthorityFilter<IO> {
 
 impl<IO> AuthorityFilter<IO> {
     /// Wraps an HTTP/2 connection whose client preface has not been consumed yet.
-    pub fn new(io: IO) -> AuthorityFilter<IO> {
+    pub fn new(io: IO, limits: &ClientLimits) -> AuthorityFilter<IO> {
         AuthorityFilter {
             io,
-            rewriter: HeaderRewriter::new(),
+            rewriter: HeaderRewriter::new(limits),
             output: Vec::new(),
             output_offset: 0,
         }
@@ -127,6 +127,7 @@ pub(super) struct HeaderRewriter {
     /// The concatenated header block fragments of the complete frames in `buffered_frames`.
     header_block: Vec<u8>,
     table: DynamicTable,
+    max_header_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,7 +145,7 @@ enum FilterMode {
 struct MalformedHeaders;
 
 impl HeaderRewriter {
-    pub(super) fn new() -> HeaderRewriter {
+    pub(super) fn new(limits: &ClientLimits) -> HeaderRewriter {
         HeaderRewriter {
             mode: FilterMode::Undecided,
             skip_bytes: PREFACE_BYTES,
@@ -152,6 +153,7 @@ impl HeaderRewriter {
             frame_start: 0,
             header_block: Vec::new(),
             table: DynamicTable::default(),
+            max_header_bytes: limits.get_usize(Limit::HeaderBytes),
         }
     }
 
@@ -225,9 +227,7 @@ impl HeaderRewriter {
             output.append(&mut std::mem::take(&mut self.buffered_frames));
             return Ok(());
         }
-        if !should_buffer_frame(header)
-            || self.buffered_frames.len() > Limit::HeaderBytes.as_usize()
-        {
+        if !should_buffer_frame(header) || self.buffered_frames.len() > self.max_header_bytes {
             return Err(MalformedHeaders);
         }
 
@@ -239,7 +239,7 @@ impl HeaderRewriter {
             return Ok(());
         }
 
-        let rewritten_headers = self.table.rewrite(&self.header_block)?;
+        let rewritten_headers = self.table.rewrite(&self.header_block, self.max_header_bytes)?;
         if rewritten_headers.has_valid_authority && self.mode == FilterMode::Undecided {
             self.mode = FilterMode::PassThrough;
             output.append(&mut std::mem::take(&mut self.buffered_frames));

@@ -315,12 +315,12 @@ impl FrameCounter {
         self.header_fragment_len = fragment_len;
 
         let previous_len = self.header_block_len;
-        let max_len = Limit::HeaderBytes.as_usize();
+        let max_len = admission.client().limits().get_usize(Limit::HeaderBytes);
         self.header_block_len += fragment_len;
         // h2 rejects oversized headers without notifying the server, so record the rejection
         // here. This misses some cases, because h2 applies the limit after decompression.
         if previous_len <= max_len && self.header_block_len > max_len {
-            Limit::HeaderBytes.record_refusal(admission.remote());
+            admission.client().record_refusal(Limit::HeaderBytes);
         }
     }
 

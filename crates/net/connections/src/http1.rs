@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::{Builder, Connection, Parts};
 use hyper::service::HttpService;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mainstay_limits::Limit;
+use mainstay_limits::{ClientLimits, Limit};
 use mainstay_types::limits::HEADER_FIELDS_MAX;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -31,6 +31,7 @@ use super::rewind::RewindStream;
 pub async fn serve_http1<IO, S>(
     io: IO,
     mut service: S,
+    limits: &ClientLimits,
     head_timeout: Duration,
     allows_idle: bool,
     mut drive_connection: impl AsyncFnMut(Pin<&mut Http1Connection<IO, S>>) -> hyper::Result<()>,
@@ -50,7 +51,7 @@ where
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(read_timeout)
-        .max_buf_size(Limit::HeaderBytes.as_usize())
+        .max_buf_size(limits.get_usize(Limit::HeaderBytes))
         .max_headers(HEADER_FIELDS_MAX)
         // Match upstream's capitalization, because scripts search responses for `X-Etcd-Index`.
         .title_case_headers(true);
@@ -69,9 +70,9 @@ where
             !partial_head.is_empty() && parts.read_buf.starts_with(&partial_head);
         if !is_timeout || !allows_idle || has_head_timed_out_before {
             if is_timeout && has_head_timed_out_before {
-                Limit::HeaderSeconds.record_refusal("");
+                limits.record_refusal(Limit::HeaderSeconds, "");
             } else if result.as_ref().is_err_and(hyper::Error::is_parse_too_large) {
-                Limit::HeaderBytes.record_refusal("");
+                limits.record_refusal(Limit::HeaderBytes, "");
             }
             let (io, unread_bytes) = io.into_inner().into_parts();
             debug_assert!(unread_bytes.is_empty(), "hyper consumes the entire rewound head");

@@ -49,7 +49,7 @@ pub use admission::{
 pub use authority::AuthorityFilter;
 pub use client_stream::ClientStream;
 pub use coalesce::CoalescedWrites;
-pub use connection_permit::acquire_connection_permit;
+pub use connection_permit::ConnectionPermits;
 pub use flood_guard::{FloodGuard, PollStartSignal};
 pub use http1::{Http1Connection, serve_http1};
 pub use keepalive::Http2Keepalive;
@@ -75,7 +75,7 @@ pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Sen
 pub fn fuzz_http2_filters(bytes: &[u8], chunk_len: usize) -> Vec<u8> {
     let admission = ConnectionAdmission::default();
     let mut frame_counter = flood_guard::FrameCounter::new(None);
-    let mut rewriter = authority::HeaderRewriter::new();
+    let mut rewriter = authority::HeaderRewriter::new(admission.client().limits());
     let mut has_rewrite_failed = false;
     let mut output = Vec::with_capacity(bytes.len());
 

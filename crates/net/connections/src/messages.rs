@@ -26,7 +26,7 @@ const MESSAGE_COPIES: usize = 2;
 
 /// Records the rejection of a call that cannot wait for memory, and returns its status.
 pub fn reject_excess_call(client: &ClientBudget) -> Status {
-    Limit::Memory.record_refusal(client.name());
+    client.record_refusal(Limit::Memory);
     Status::new(
         Code::ResourceExhausted,
         "mainstay: too many calls and watchers are open for the memory limit (--limits=memory-bytes)",

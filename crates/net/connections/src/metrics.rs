@@ -7,7 +7,8 @@ use mainstay_metrics::{MetricSample, MetricsTable, Type};
 /// Adds the rejection counters and the memory budget gauges to `table`.
 pub fn add_limit_metrics(table: &mut MetricsTable, budget: &MemoryBudget) {
     let sample_refusals = |limit: &Limit| {
-        MetricSample::Value(vec![("reason", limit.name().to_owned())], limit.refusals() as f64)
+        let refusals = budget.client_limits().refusals(*limit);
+        MetricSample::Value(vec![("reason", limit.name().to_owned())], refusals as f64)
     };
     table.add(
         Type::Counter,

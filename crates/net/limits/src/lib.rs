@@ -2,13 +2,14 @@
 //!
 //! Start reading at [`Limit`]. Its table defines the names for the `--limits` flag, the `reason`
 //! labels of `mainstay_refusals_total`, and what is logged on a rejection. `docs/limits.md`
-//! explains each limit. Values and counters are process-wide, and the values are set at startup.
+//! explains each limit. [`ClientLimits`] holds the values and counters of one member.
 //!
 //! The crate only does the accounting. It must not know about sockets, protocols or services.
 
 pub mod memory;
 
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,8 @@ pub const REFUSALS_METRIC_HELP: &str =
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum value of any limit, low enough that adding a few values cannot overflow.
 const VALUE_MAX: u64 = 1 << 40;
+/// The memory limit if none is configured and the available memory is unknown.
+const FALLBACK_MEMORY_BYTES: u64 = 16 << 30;
 
 macro_rules! define_limits {
     ($($limit:ident $name:literal $minimum:expr, $default:expr, $effect:literal;)*) => {
@@ -39,13 +42,11 @@ macro_rules! define_limits {
             pub const ALL: &[Limit] = &[$(Limit::$limit),*];
         }
 
-        static LIMIT_STATES: [LimitState; Limit::ALL.len()] = [$(LimitState {
+        static LIMIT_DEFINITIONS: [LimitDefinition; Limit::ALL.len()] = [$(LimitDefinition {
             name: $name,
             effect: $effect,
             minimum: $minimum,
-            value: AtomicU64::new($default as u64),
-            refusals: AtomicU64::new(0),
-            last_logged_at: Mutex::new(None),
+            default_value: $default as u64,
         }),*];
     };
 }
@@ -75,57 +76,90 @@ define_limits! {
         "aborted a snapshot that arrived too slowly";
 }
 
-struct LimitState {
+struct LimitDefinition {
     name: &'static str,
     effect: &'static str,
     minimum: u64,
-    value: AtomicU64,
-    refusals: AtomicU64,
-    last_logged_at: Mutex<Option<Instant>>,
+    default_value: u64,
 }
 
 impl Limit {
-    fn state(self) -> &'static LimitState {
-        &LIMIT_STATES[self as usize]
+    fn definition(self) -> &'static LimitDefinition {
+        &LIMIT_DEFINITIONS[self as usize]
     }
 
     /// Returns the name used in the `--limits` flag, in metrics and in logs.
     pub fn name(self) -> &'static str {
-        self.state().name
+        self.definition().name
+    }
+}
+
+/// The values of all limits for one member or proxy, and the number of clients that each rejected.
+///
+/// All parts of a member must share one instance, so that they obey the same `--limits` flag and
+/// their rejections appear in its metrics. That is why the type is neither `Clone` nor `Default`.
+#[derive(Debug)]
+pub struct ClientLimits {
+    values: [u64; Limit::ALL.len()],
+    refusals: [RefusalCounter; Limit::ALL.len()],
+}
+
+#[derive(Debug, Default)]
+struct RefusalCounter {
+    total: AtomicU64,
+    last_logged_at: Mutex<Option<Instant>>,
+}
+
+impl ClientLimits {
+    /// Creates the limits from `overrides` and the defaults. [`Limit::Memory`] defaults to
+    /// `available_memory_bytes`, or to 16 GiB if that is unknown.
+    pub fn new(
+        overrides: &LimitOverrides,
+        available_memory_bytes: Option<u64>,
+    ) -> Arc<ClientLimits> {
+        let values = std::array::from_fn(|index| {
+            let limit = Limit::ALL[index];
+            let default_value = match limit {
+                Limit::Memory => available_memory_bytes.unwrap_or(FALLBACK_MEMORY_BYTES),
+                _ => limit.definition().default_value,
+            };
+            overrides.get(limit).unwrap_or(default_value)
+        });
+        Arc::new(ClientLimits { values, refusals: Default::default() })
     }
 
-    /// Returns the current value, in the unit that the limit's name indicates.
-    pub fn get(self) -> u64 {
-        self.state().value.load(Ordering::Relaxed)
+    /// Creates default limits that belong to no member, for tests, the fuzzer and the simulator.
+    pub fn for_tests() -> Arc<ClientLimits> {
+        ClientLimits::new(&LimitOverrides::default(), None)
     }
 
-    /// Sets the value for the whole process.
-    pub fn set(self, value: u64) {
-        self.state().value.store(value, Ordering::Relaxed);
+    /// Returns the value of `limit`, in the unit that its name indicates.
+    pub fn get(&self, limit: Limit) -> u64 {
+        self.values[limit as usize]
     }
 
-    /// Returns the value as a length or a count.
-    pub fn as_usize(self) -> usize {
-        usize::try_from(self.get()).unwrap_or(usize::MAX)
+    /// Returns the value of `limit` as a length or a count.
+    pub fn get_usize(&self, limit: Limit) -> usize {
+        usize::try_from(self.get(limit)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the value as a duration, for limits that are measured in seconds.
-    pub fn as_duration(self) -> Duration {
-        Duration::from_secs(self.get().min(u32::MAX.into()))
+    /// Returns the value of a limit that is measured in seconds.
+    pub fn get_duration(&self, limit: Limit) -> Duration {
+        Duration::from_secs(self.get(limit).min(u32::MAX.into()))
     }
 
-    /// Returns how many times this limit has rejected a client since the process started.
-    pub fn refusals(self) -> u64 {
-        self.state().refusals.load(Ordering::Relaxed)
+    /// Returns how many times `limit` has rejected a client.
+    pub fn refusals(&self, limit: Limit) -> u64 {
+        self.refusals[limit as usize].total.load(Ordering::Relaxed)
     }
 
     /// Counts a rejection, and logs it at most once every ten seconds per limit. `remote_addr`
     /// is the client's address, or empty if it is unknown.
-    pub fn record_refusal(self, remote_addr: &str) {
-        let state = self.state();
-        let total = state.refusals.fetch_add(1, Ordering::Relaxed) + 1;
+    pub fn record_refusal(&self, limit: Limit, remote_addr: &str) {
+        let counter = &self.refusals[limit as usize];
+        let total = counter.total.fetch_add(1, Ordering::Relaxed) + 1;
 
-        let mut last_logged_at = state.last_logged_at.lock();
+        let mut last_logged_at = counter.last_logged_at.lock();
         if last_logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
             return;
         }
@@ -133,11 +167,11 @@ impl Limit {
         drop(last_logged_at);
 
         tracing::warn!(
-            reason = state.name,
-            effect = state.effect,
+            reason = limit.name(),
+            effect = limit.definition().effect,
             "remote-addr" = Some(remote_addr).filter(|remote_addr| !remote_addr.is_empty()),
             total,
-            flag = format!("--limits={}={}", state.name, self.get()),
+            flag = format!("--limits={}={}", limit.name(), self.get(limit)),
             "a client was rejected by a limit"
         );
     }
@@ -155,7 +189,7 @@ pub enum LimitOverrideError {
     #[error("unknown limit {0:?}; the limits are {names}", names = format_limit_names())]
     UnknownName(String),
     /// The number is missing or out of range.
-    #[error("expected {}=NUMBER, with a number from {} to {VALUE_MAX}", .0.name(), .0.state().minimum)]
+    #[error("expected {}=NUMBER, with a number from {} to {VALUE_MAX}", .0.name(), .0.definition().minimum)]
     InvalidValue(Limit),
 }
 
@@ -179,7 +213,7 @@ fn parse_override(item: &str) -> Result<(Limit, u64), LimitOverrideError> {
         return Err(LimitOverrideError::UnknownName(name.to_owned()));
     };
 
-    let valid_range = limit.state().minimum..=VALUE_MAX;
+    let valid_range = limit.definition().minimum..=VALUE_MAX;
     match parse_number_with_unit(value_text) {
         Some(value) if valid_range.contains(&value) => Ok((limit, value)),
         _ => Err(LimitOverrideError::InvalidValue(limit)),
@@ -197,13 +231,6 @@ impl LimitOverrides {
     /// Returns the override for `limit`. If there are several, the last one wins.
     pub fn get(&self, limit: Limit) -> Option<u64> {
         self.0.iter().rfind(|(candidate, _)| *candidate == limit).map(|(_, value)| *value)
-    }
-
-    /// Sets the values for the whole process.
-    pub fn apply(&self) {
-        for (limit, value) in &self.0 {
-            limit.set(*value);
-        }
     }
 }
 
@@ -235,6 +262,29 @@ mod tests {
     }
 
     #[test]
+    fn two_sets_of_limits_have_independent_values_and_counters() {
+        let first = ClientLimits::new(&"alarms=3".parse().unwrap(), None);
+        let second = ClientLimits::new(&LimitOverrides::default(), None);
+        assert_eq!(first.get(Limit::Alarms), 3);
+        assert_eq!(second.get_usize(Limit::Alarms), limits::ALARMS_MAX);
+
+        first.record_refusal(Limit::Alarms, "");
+        assert_eq!(first.refusals(Limit::Alarms), 1);
+        assert_eq!(first.refusals(Limit::Memory), 0);
+        assert_eq!(second.refusals(Limit::Alarms), 0);
+    }
+
+    #[test]
+    fn memory_limit_defaults_to_available_memory() {
+        let memory_limit = |flag: &str, available_bytes| {
+            ClientLimits::new(&flag.parse().unwrap(), available_bytes).get(Limit::Memory)
+        };
+        assert_eq!(memory_limit("memory-bytes=2GiB", Some(1 << 30)), 2 << 30);
+        assert_eq!(memory_limit("", Some(1 << 30)), 1 << 30);
+        assert_eq!(memory_limit("", None), 16 << 30);
+    }
+
+    #[test]
     fn each_limit_is_documented_with_its_default() {
         let document = include_str!("../../../../docs/limits.md");
         for limit in Limit::ALL {
@@ -242,7 +292,12 @@ mod tests {
             let table_row = document.lines().find_map(|line| line.strip_prefix(&row_prefix));
             let documented_default = table_row
                 .and_then(|table_row| parse_number_with_unit(table_row.split(' ').next()?));
-            assert_eq!(documented_default, Some(limit.get()), "{}", limit.name());
+            assert_eq!(
+                documented_default,
+                Some(limit.definition().default_value),
+                "{}",
+                limit.name()
+            );
         }
     }
 }

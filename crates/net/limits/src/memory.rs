@@ -24,7 +24,7 @@ use mainstay_types::limits::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::Limit;
+use crate::{ClientLimits, Limit};
 
 /// How many times to call [`ClientBudget::tick_stall_detector`] within `stall-seconds`.
 pub const STALL_TICKS: u32 = 10;
@@ -86,9 +86,10 @@ pub struct ReservationTooLarge {
     max_bytes: usize,
 }
 
-/// Divides the memory limit of a process among accounts and clients.
+/// Divides the memory limit of a member among accounts and clients.
 #[derive(Debug)]
 pub struct MemoryBudget {
+    client_limits: Arc<ClientLimits>,
     limit: usize,
     /// The part of the limit for the index and for clients.
     shared_bytes: usize,
@@ -127,24 +128,39 @@ struct MemoryWaiter {
     sender: oneshot::Sender<GrantResult>,
 }
 
-impl Default for MemoryBudget {
-    /// Returns a budget with a generous limit of 16 GiB.
-    fn default() -> MemoryBudget {
-        MemoryBudget::new(16 << 30)
-    }
-}
-
 impl MemoryBudget {
-    /// Creates the budget for a process that may use `limit` bytes. Three eighths of the limit
-    /// are set aside for replication, the member's queues and allocator overhead.
-    pub fn new(limit: usize) -> MemoryBudget {
+    /// Creates the budget of a member, whose size is [`Limit::Memory`].
+    pub fn new(client_limits: Arc<ClientLimits>) -> MemoryBudget {
+        let limit = client_limits.get_usize(Limit::Memory);
+        MemoryBudget::with_limit(client_limits, limit)
+    }
+
+    /// Creates a budget of 16 GiB with [`ClientLimits::for_tests`].
+    pub fn for_tests() -> Arc<MemoryBudget> {
+        Arc::new(MemoryBudget::new(ClientLimits::for_tests()))
+    }
+
+    /// Creates another budget of `limit` bytes for the same member. The two budgets share their
+    /// [`ClientLimits`], but no memory.
+    pub fn new_sibling(&self, limit: usize) -> MemoryBudget {
+        MemoryBudget::with_limit(Arc::clone(&self.client_limits), limit)
+    }
+
+    /// Creates a budget of `limit` bytes. Three eighths of them are set aside for replication, the
+    /// member's queues and allocator overhead.
+    pub fn with_limit(client_limits: Arc<ClientLimits>, limit: usize) -> MemoryBudget {
         let shared_bytes = (limit / 8 * 5).saturating_sub(MEMORY_BASE_BYTES).max(limit / 4);
-        MemoryBudget::with_shared_bytes(limit, shared_bytes)
+        MemoryBudget::with_shared_bytes(client_limits, limit, shared_bytes)
     }
 
     /// Creates a budget in which the index and clients together may use `shared_bytes`.
-    pub fn with_shared_bytes(limit: usize, shared_bytes: usize) -> MemoryBudget {
+    pub fn with_shared_bytes(
+        client_limits: Arc<ClientLimits>,
+        limit: usize,
+        shared_bytes: usize,
+    ) -> MemoryBudget {
         MemoryBudget {
+            client_limits,
             limit,
             shared_bytes,
             used_bytes: Default::default(),
@@ -154,7 +170,12 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the memory limit of the process, in bytes.
+    /// Returns the limits of the member that this budget belongs to.
+    pub fn client_limits(&self) -> &Arc<ClientLimits> {
+        &self.client_limits
+    }
+
+    /// Returns the memory limit, in bytes.
     pub fn limit(&self) -> usize {
         self.limit
     }
@@ -319,13 +340,6 @@ struct AccountUsage {
     last_finish_tag: AtomicUsize,
 }
 
-impl Default for ClientBudget {
-    /// Creates a client with a large budget of its own.
-    fn default() -> ClientBudget {
-        ClientBudget::new(&Arc::default(), "")
-    }
-}
-
 impl ClientBudget {
     /// Registers a new client with `budget`. `name` is its remote address, if it has one.
     pub fn new(budget: &Arc<MemoryBudget>, name: &str) -> ClientBudget {
@@ -343,6 +357,16 @@ impl ClientBudget {
     /// Returns the budget that this client reserves memory from.
     pub fn budget(&self) -> &Arc<MemoryBudget> {
         &self.0.budget
+    }
+
+    /// Returns the limits that apply to this client.
+    pub fn limits(&self) -> &ClientLimits {
+        &self.0.budget.client_limits
+    }
+
+    /// Counts and logs that `limit` rejected this client.
+    pub fn record_refusal(&self, limit: Limit) {
+        self.limits().record_refusal(limit, self.name());
     }
 
     /// Returns the name that identifies the client in logs, usually its remote address.
@@ -532,7 +556,7 @@ impl ClientBudget {
 
     /// Signals the connection's task to close it, and records a rejection by `limit`.
     pub fn close(&self, limit: Limit) {
-        limit.record_refusal(self.name());
+        self.record_refusal(limit);
         self.0.is_closed.store(true, SeqCst);
         self.wake();
     }
@@ -567,7 +591,7 @@ impl Future for PendingReservation {
 
         let result = receive_result.expect("a live waiter is never dequeued without a result");
         if result.is_err() {
-            Limit::Memory.record_refusal(self.client.name());
+            self.client.record_refusal(Limit::Memory);
         }
         Poll::Ready(result)
     }

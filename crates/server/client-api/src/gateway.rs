@@ -153,6 +153,7 @@ impl<S: Service> Gateway<S> {
 
         let message = requests::read_single_message(
             &self.limits,
+            call.client.memory_budget().limits(),
             &descriptor.input(),
             body,
             waits_for_full_body,

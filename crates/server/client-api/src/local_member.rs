@@ -50,6 +50,7 @@ impl LocalMember {
     /// Wraps a runtime handle, using simple tokens and strict reconfiguration checks.
     pub fn new(handle: MemberHandle) -> LocalMember {
         let options = handle.options();
+        let login = LoginAuthenticator::with_default_cost(Arc::clone(&options.client_limits));
         let quota = mainstay_apply::quota::Quota::from_flag(options.quota_bytes);
         let settings = ServiceSettings {
             max_request_bytes: options.max_request_bytes,
@@ -64,7 +65,7 @@ impl LocalMember {
             handle,
             settings: Arc::new(settings),
             strict_reconfig: true,
-            login: Arc::default(),
+            login: Arc::new(login),
         }
     }
 
@@ -528,7 +529,7 @@ impl MemberApi for LocalMember {
     ) -> impl Future<Output = Result<(), Status>> {
         let member = self.clone();
         let hub_link = RuntimeWatchLink {
-            stream: self.handle.watch_stream(authorizer.client()),
+            stream: self.handle.watch_stream(Some(authorizer.client())),
             handle: self.handle.clone(),
         };
         let make_header = move || {

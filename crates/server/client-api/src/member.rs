@@ -131,7 +131,7 @@ pub trait WatchAuthorizer: 'static {
     fn recheck(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Cow<'static, str>>;
 
     /// Returns the name and memory budget of the stream's client.
-    fn client(&self) -> Option<WatchClient>;
+    fn client(&self) -> WatchClient;
 }
 
 /// The user to whom a token was issued.

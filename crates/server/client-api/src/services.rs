@@ -38,8 +38,8 @@ use mainstay_connections::ShutdownSignal;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_insight::InsightCollector;
-use mainstay_limits::Limit;
 use mainstay_limits::memory::MemoryAccount;
+use mainstay_limits::{ClientLimits, Limit};
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::MemberId;
 use mainstay_types::limits::SMALL_RESERVATION_BYTES_MAX;
@@ -116,6 +116,10 @@ impl<M: MemberApi> Services<M> {
 
     fn registry(&self) -> &MetricsRegistry {
         &self.0.registry
+    }
+
+    fn limits(&self) -> &ClientLimits {
+        self.registry().budget.client_limits()
     }
 
     /// Checks a call before its message is decoded. Returns the authenticated caller.
@@ -554,7 +558,7 @@ fn check_response_fits(call: &RpcCall, response_len: usize) -> Result<(), Status
         return Ok(());
     }
 
-    Limit::Memory.record_refusal(&call.client.address);
+    call.client.memory_budget().record_refusal(Limit::Memory);
     let message = "mainstay: the request was executed, but its response does not fit into the memory limit (--limits=memory-bytes)";
     Err(Status::new(Code::ResourceExhausted, message))
 }

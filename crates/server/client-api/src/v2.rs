@@ -202,6 +202,7 @@ impl<S: Service> V2Api<S> {
     async fn read_body(&self, request: &mut HttpRequest) -> Result<Bytes, BodyError> {
         let Some(mut body) = request.body.take() else { return Ok(Bytes::new()) };
         let mut buffer = Vec::new();
+        let limits = request.client.memory_budget().limits();
         let mut reservation = request.client.new_message_reservation();
         let declared_len = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
 
@@ -212,9 +213,9 @@ impl<S: Service> V2Api<S> {
 
             let next_frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
             let Ok(frame) =
-                tokio::time::timeout(Limit::HeaderSeconds.as_duration(), next_frame).await
+                tokio::time::timeout(limits.get_duration(Limit::HeaderSeconds), next_frame).await
             else {
-                Limit::HeaderSeconds.record_refusal("");
+                limits.record_refusal(Limit::HeaderSeconds, "");
                 return Err(BodyError::Timeout);
             };
             let Some(frame) = frame else {

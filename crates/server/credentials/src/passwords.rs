@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bcrypt::Version;
+use mainstay_limits::ClientLimits;
 use mainstay_types::limits::{BCRYPT_PADDED_COST_MAX, PASSWORD_BYTES_MAX, PASSWORD_THREADS_MAX};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -58,7 +59,6 @@ pub struct PasswordHasher {
 }
 
 /// State shared with the worker threads.
-#[derive(Default)]
 struct WorkerState {
     queue: FairQueue,
     login_cache: Mutex<LoginCache>,
@@ -87,10 +87,16 @@ fn worker_thread_count() -> usize {
 
 impl PasswordHasher {
     /// Creates a hasher that uses `bcrypt_cost` (`--bcrypt-cost`, 4 to 31) for new hashes.
-    pub fn new(bcrypt_cost: u32) -> PasswordHasher {
+    pub fn new(bcrypt_cost: u32, limits: Arc<ClientLimits>) -> PasswordHasher {
+        let worker_state = WorkerState {
+            queue: FairQueue::new(limits),
+            login_cache: Mutex::default(),
+            bcrypt_rounds: AtomicU64::new(0),
+            login_hasher: Mutex::default(),
+        };
         PasswordHasher {
             bcrypt_cost,
-            worker_state: Arc::default(),
+            worker_state: Arc::new(worker_state),
             are_workers_started: Mutex::new(false),
         }
     }

@@ -5,8 +5,9 @@
 //! is full, the newest job in the longest list is rejected.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use mainstay_limits::Limit;
+use mainstay_limits::{ClientLimits, Limit};
 use parking_lot::{Condvar, Mutex};
 
 use crate::origin::ClientOrigin;
@@ -24,8 +25,8 @@ pub(crate) enum JobOutcome {
 pub(crate) type Job = Box<dyn FnOnce(JobOutcome) + Send>;
 
 /// A bounded job queue in which client origins take turns.
-#[derive(Default)]
 pub(crate) struct FairQueue {
+    limits: Arc<ClientLimits>,
     state: Mutex<QueueState>,
     job_available: Condvar,
 }
@@ -73,23 +74,22 @@ impl QueueState {
     }
 }
 
-fn reject_job(job: Job) {
-    Limit::WaitingLogins.record_refusal("");
-    job(JobOutcome::Rejected);
-}
-
 impl FairQueue {
+    pub(crate) fn new(limits: Arc<ClientLimits>) -> FairQueue {
+        FairQueue { limits, state: Mutex::default(), job_available: Condvar::new() }
+    }
+
     /// Appends a job to its origin's list. If the queue is full, rejects a job from a longer list,
     /// or this job if there is no such list.
     pub(crate) fn push(&self, origin: ClientOrigin, job: Job) {
         let mut state = self.state.lock();
         let list_len = state.jobs_by_origin.get(&origin).map_or(0, VecDeque::len);
         let mut evicted_job = None;
-        if state.login_count >= Limit::WaitingLogins.as_usize() {
+        if state.login_count >= self.limits.get_usize(Limit::WaitingLogins) {
             evicted_job = state.evict_from_longest_list(list_len + 1);
             if evicted_job.is_none() {
                 drop(state);
-                reject_job(job);
+                self.reject_job(job);
                 return;
             }
         }
@@ -104,22 +104,27 @@ impl FairQueue {
 
         self.job_available.notify_one();
         if let Some(evicted_job) = evicted_job {
-            reject_job(evicted_job);
+            self.reject_job(evicted_job);
         }
     }
 
     /// Queues a job from an authenticated caller ahead of all logins.
     pub(crate) fn push_priority(&self, job: Job) {
         let mut state = self.state.lock();
-        if state.priority_jobs.len() >= Limit::WaitingLogins.as_usize() {
+        if state.priority_jobs.len() >= self.limits.get_usize(Limit::WaitingLogins) {
             drop(state);
-            reject_job(job);
+            self.reject_job(job);
             return;
         }
 
         state.priority_jobs.push_back(job);
         drop(state);
         self.job_available.notify_one();
+    }
+
+    fn reject_job(&self, job: Job) {
+        self.limits.record_refusal(Limit::WaitingLogins, "");
+        job(JobOutcome::Rejected);
     }
 
     /// Runs jobs until the queue is closed.
@@ -148,8 +153,6 @@ impl FairQueue {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use mainstay_types::limits::PASSWORDS_WAITING_MAX;
 
     use super::*;
@@ -176,7 +179,7 @@ mod tests {
 
     #[test]
     fn login_flood_from_one_address_does_not_starve_other_clients() {
-        let queue = FairQueue::default();
+        let queue = FairQueue::new(ClientLimits::for_tests());
         let log = JobLog::default();
         for job_id in 0..2 * PASSWORDS_WAITING_MAX {
             push_logged_job(&queue, &log, 1, job_id);
@@ -200,7 +203,7 @@ mod tests {
 
     #[test]
     fn full_login_queue_is_shared_equally_between_client_addresses() {
-        let queue = FairQueue::default();
+        let queue = FairQueue::new(ClientLimits::for_tests());
         let log = JobLog::default();
         for job_id in 0..PASSWORDS_WAITING_MAX {
             for host in 0..8 {
@@ -220,7 +223,7 @@ mod tests {
 
     #[test]
     fn priority_jobs_run_first_and_are_bounded() {
-        let queue = FairQueue::default();
+        let queue = FairQueue::new(ClientLimits::for_tests());
         let log = JobLog::default();
         push_logged_job(&queue, &log, 1, 0);
         for job_id in 0..PASSWORDS_WAITING_MAX + 1 {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mainstay_limits::Limit;
+use mainstay_limits::{ClientLimits, Limit};
 use parking_lot::RwLock;
 
 /// The simple tokens that are valid on this member. Callers pass the current time from the member's
@@ -16,6 +16,7 @@ use parking_lot::RwLock;
 #[derive(Debug)]
 pub struct SimpleTokens {
     ttl: Duration,
+    limits: Arc<ClientLimits>,
     table: RwLock<TokenTable>,
 }
 
@@ -45,17 +46,17 @@ fn saturating_millis(time: Duration) -> u64 {
 
 impl SimpleTokens {
     /// Creates an empty set. A `ttl` of zero selects etcd's default of 300 seconds.
-    pub fn new(ttl: Duration) -> SimpleTokens {
+    pub fn new(ttl: Duration, limits: Arc<ClientLimits>) -> SimpleTokens {
         let ttl = if ttl.is_zero() { Duration::from_secs(300) } else { ttl };
-        SimpleTokens { ttl, table: RwLock::default() }
+        SimpleTokens { ttl, limits, table: RwLock::default() }
     }
 
     /// Stores a token that a log entry has created for a user.
     pub fn issue(&self, user: &str, token: &str, now: Duration) {
         let expires_at_ms = AtomicU64::new(saturating_millis(now.saturating_add(self.ttl)));
         let mut table = self.table.write();
-        if table.tokens.len() >= Limit::SimpleTokens.as_usize() {
-            table.evict(saturating_millis(now));
+        if table.tokens.len() >= self.limits.get_usize(Limit::SimpleTokens) {
+            table.evict(saturating_millis(now), &self.limits);
         }
 
         // All tokens of a user share one allocation for the name.
@@ -148,18 +149,18 @@ impl TokenTable {
     ///   recently used half of that user's tokens. This keeps one user's repeated logins from
     ///   evicting the tokens of others.
     /// - Otherwise removes the least recently used eighth of all tokens.
-    fn evict(&mut self, now_ms: u64) {
+    fn evict(&mut self, now_ms: u64, limits: &ClientLimits) {
         self.retain(|entry| entry.expires_at_ms.load(Ordering::Relaxed) >= now_ms);
-        if self.tokens.len() < Limit::SimpleTokens.as_usize() {
+        if self.tokens.len() < limits.get_usize(Limit::SimpleTokens) {
             return;
         }
-        Limit::SimpleTokens.record_refusal("");
+        limits.record_refusal(Limit::SimpleTokens, "");
 
         let user_with_most_tokens = self
             .counts_by_user
             .iter()
             .max_by_key(|(_, count)| **count)
-            .filter(|(_, count)| **count >= Limit::SimpleTokens.as_usize() / 8)
+            .filter(|(_, count)| **count >= limits.get_usize(Limit::SimpleTokens) / 8)
             .map(|(user, _)| Arc::clone(user));
         let is_evictable = |entry: &TokenEntry| {
             user_with_most_tokens.as_ref().is_none_or(|user| entry.user == *user)
@@ -202,7 +203,7 @@ mod tests {
 
     #[test]
     fn simple_token_expires_only_after_ttl_without_use() {
-        let tokens = SimpleTokens::new(secs(10));
+        let tokens = SimpleTokens::new(secs(10), ClientLimits::for_tests());
         tokens.issue("alice", "a.1", secs(0));
         assert_eq!(tokens.authenticate("a.1", secs(10)).as_deref(), Some("alice"));
         assert_eq!(
@@ -219,7 +220,7 @@ mod tests {
 
     #[test]
     fn revoking_tokens_of_one_user_keeps_those_of_other_users() {
-        let tokens = SimpleTokens::new(Duration::ZERO);
+        let tokens = SimpleTokens::new(Duration::ZERO, ClientLimits::for_tests());
         for n in 0..10 {
             tokens.issue(if n % 2 == 0 { "even" } else { "odd" }, &format!("t.{n}"), secs(0));
         }
@@ -238,7 +239,7 @@ mod tests {
 
     #[test]
     fn simple_token_limit_evicts_oldest_tokens() {
-        let tokens = SimpleTokens::new(secs(1000));
+        let tokens = SimpleTokens::new(secs(1000), ClientLimits::for_tests());
         for n in 0..=SIMPLE_TOKENS_MAX as u64 {
             tokens.issue("u", &format!("t.{n}"), Duration::from_millis(n));
         }
@@ -253,7 +254,7 @@ mod tests {
 
     #[test]
     fn repeated_logins_do_not_evict_tokens_of_other_users() {
-        let tokens = SimpleTokens::new(secs(1000));
+        let tokens = SimpleTokens::new(secs(1000), ClientLimits::for_tests());
         tokens.issue("quiet", "q.1", secs(0));
         for n in 0..3 * SIMPLE_TOKENS_MAX as u64 {
             tokens.issue("busy", &format!("t.{n}"), secs(1) + Duration::from_micros(n));

@@ -145,6 +145,7 @@ impl AssembledMember {
             seed,
             hooks: Arc::clone(&hooks),
             limits: options.limits,
+            client_limits: Arc::clone(&options.client_limits),
         };
         let (watch, watch_loop, history_reader) = watch::new(watch_deps);
 
@@ -168,7 +169,9 @@ impl AssembledMember {
             alarms: ArcSwap::new(Arc::clone(state_machine.alarms())),
             auth: ArcSwap::new(Arc::clone(state_machine.auth())),
             snapshot_install_lock: Mutex::default(),
-            tokens: options.simple_token_ttl.map(SimpleTokens::new),
+            tokens: options
+                .simple_token_ttl
+                .map(|ttl| SimpleTokens::new(ttl, Arc::clone(&options.client_limits))),
             auth_changes: tokio::sync::watch::channel(0).0,
             backend,
             pending_proposals: PendingProposals::new(),

@@ -1,8 +1,10 @@
 //! The options that a member is started with.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_limits::ClientLimits;
 use mainstay_membership::Member;
 use mainstay_types::{ClusterId, DataDir, MemberId, Version, limits};
 
@@ -107,7 +109,7 @@ pub struct RuntimeOptions {
     /// Receives the member's events.
     pub events: mainstay_events::EventSink,
     /// The link to the archive, if `--archive-url` is set.
-    pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
+    pub archive: Option<Arc<crate::archive::ArchiveLink>>,
     /// `--scrub-period`: how often every database page is verified; zero disables scrubbing.
     pub scrub_period: Duration,
     /// `--scrub-rate`: bytes checked per second.
@@ -121,6 +123,8 @@ pub struct RuntimeOptions {
     pub no_fsync: bool,
     /// Memory limits of the internal queues; see [`ByteLimits::for_memory`].
     pub limits: ByteLimits,
+    /// `--limits`, shared with the member's servers and its peer transport.
+    pub client_limits: Arc<ClientLimits>,
 }
 
 /// Limits of the queues between a client and the database file, in bytes. `mainstay_types::limits`
@@ -340,6 +344,7 @@ impl Default for RuntimeOptions {
             initial_cluster: Vec::new(),
             no_fsync: false,
             limits: ByteLimits::default(),
+            client_limits: ClientLimits::for_tests(),
         }
     }
 }

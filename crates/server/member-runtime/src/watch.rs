@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_env::Clock;
+use mainstay_limits::ClientLimits;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation};
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCHER_BYTES};
 use mainstay_watch::{
@@ -86,6 +87,7 @@ pub(crate) struct WatchDeps {
     pub(crate) seed: u64,
     pub(crate) hooks: Arc<dyn RuntimeHooks>,
     pub(crate) limits: ByteLimits,
+    pub(crate) client_limits: Arc<ClientLimits>,
 }
 
 enum WatchInput {
@@ -153,7 +155,8 @@ struct SharedWatchState {
 /// Creates the watch handle and both watch threads' [`Part`]s, which run until
 /// [`WatchHandle::stop`] is called.
 pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReader) {
-    let WatchDeps { history, clock, stats, progress_interval, seed, hooks, limits } = deps;
+    let WatchDeps { history, clock, stats, progress_interval, seed, hooks, limits, client_limits } =
+        deps;
     // The senders keep both queues bounded: batches, commands and reads each have their own limit.
     let (inputs, input_queue) = bounded(usize::MAX);
     let (reads, read_queue) = bounded(usize::MAX);
@@ -162,10 +165,12 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReade
     let revision = history.revision();
     let compact_revision = history.compact_revision();
     let internal_budget_bytes = hooks.tune(Tunable::WatchResponseBytes, 1 << 30) as usize;
-    let client_budget = ClientBudget::new(
-        &Arc::new(MemoryBudget::with_shared_bytes(internal_budget_bytes, internal_budget_bytes)),
-        "",
+    let internal_budget = MemoryBudget::with_shared_bytes(
+        client_limits,
+        internal_budget_bytes,
+        internal_budget_bytes,
     );
+    let client_budget = ClientBudget::new(&Arc::new(internal_budget), "");
     let internal_client = WatchClient { name: None, memory: client_budget, needs_copies: false };
     let small_response_bytes =
         hooks.tune(Tunable::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);

@@ -30,7 +30,7 @@ pub struct PeerTransportOptions {
 }
 
 impl PeerTransportOptions {
-    /// Creates options with etcd's default timeouts.
+    /// Creates options for tests, with etcd's default timeouts and a budget of their own.
     pub fn new(peer_urls: Vec<String>) -> PeerTransportOptions {
         let io_timeout = Duration::from_secs(5);
         let dial_timeout = Duration::from_secs(2);
@@ -41,7 +41,7 @@ impl PeerTransportOptions {
             write_timeout: io_timeout,
             local_addr: None,
             query_connections: 8,
-            budget: Arc::default(),
+            budget: MemoryBudget::for_tests(),
             events: EventSink::default(),
         }
     }

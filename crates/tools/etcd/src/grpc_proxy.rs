@@ -111,7 +111,6 @@ async fn serve_until_signal(args: &GrpcProxyArgs) -> anyhow::Result<i32> {
         .limits
         .parse::<mainstay_limits::LimitOverrides>()
         .map_err(|error| anyhow!("--limits: {error}"))?;
-    limits.apply();
 
     let listen_addr = args.listen_addr.as_str();
     let tls_settings = listener_tls_settings(args)?;
@@ -125,7 +124,7 @@ async fn serve_until_signal(args: &GrpcProxyArgs) -> anyhow::Result<i32> {
 
     let settings = build_proxy_settings(args, tls_settings.as_ref()).await?;
     let endpoints_json = json_strings(&settings.endpoints);
-    let proxy = GrpcProxy::start(settings, Arc::clone(&crate::memory::BUDGET))?;
+    let proxy = GrpcProxy::start(settings, crate::memory::create_budget(&limits))?;
 
     let keepalive = Http2Keepalive {
         interval: Some(args.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),

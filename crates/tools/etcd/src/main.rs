@@ -122,7 +122,6 @@ fn run_member(
     }
 
     startup_log::log_startup(&config, args, notices);
-    config.system.limits.apply();
 
     let print_greeting = |config: &Config, is_new_member: bool| {
         if should_print_greeting {

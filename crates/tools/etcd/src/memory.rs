@@ -1,10 +1,10 @@
-//! Determines the process's memory limit, and charges the key index to the memory budget.
+//! Determines the memory limit, and charges the key index to the memory budget.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_limits::Limit;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget};
+use mainstay_limits::{ClientLimits, LimitOverrides};
 use mainstay_member_runtime::MemberHandle;
 
 /// How often the memory usage of the key index is updated.
@@ -14,29 +14,26 @@ const INDEX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const GOMEMLIMIT_UNITS: [(&str, u32); 6] =
     [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0), ("", 0)];
 
-/// The memory budget of this process. It must not be accessed before `--limits` is applied.
-/// `GOMEMLIMIT` is honored as well, because existing etcd manifests set it.
-pub(crate) static BUDGET: LazyLock<Arc<MemoryBudget>> = LazyLock::new(|| {
-    if Limit::Memory.get() == 0 {
-        let go_limit =
-            std::env::var("GOMEMLIMIT").ok().and_then(|value| limit_from_gomemlimit(&value));
-        let lowest_limit = mainstay_env_os::memory_limit().into_iter().chain(go_limit).min();
-        Limit::Memory.set(lowest_limit.unwrap_or(MemoryBudget::default().limit() as u64));
-    }
+/// Creates the limits and the memory budget of a member or proxy. The memory limit defaults to that
+/// of the process. `GOMEMLIMIT` is honored as well, because existing etcd manifests set it.
+pub(crate) fn create_budget(overrides: &LimitOverrides) -> Arc<MemoryBudget> {
+    let go_limit = std::env::var("GOMEMLIMIT").ok().and_then(|value| limit_from_gomemlimit(&value));
+    let process_limit = mainstay_env_os::memory_limit().into_iter().chain(go_limit).min();
+    let budget = MemoryBudget::new(ClientLimits::new(overrides, process_limit));
 
-    tracing::info!("memory-limit-bytes" = Limit::Memory.get(), "set the memory budget");
-    mainstay_allocator::scale_purge_interval(Limit::Memory.get());
-    Arc::new(MemoryBudget::new(Limit::Memory.as_usize()))
-});
+    tracing::info!("memory-limit-bytes" = budget.limit(), "set the memory budget");
+    mainstay_allocator::scale_purge_interval(budget.limit() as u64);
+    Arc::new(budget)
+}
 
 /// Charges the key index, leases and auth data to the budget, and warns as they grow beyond half
 /// of it. Never returns.
-pub(crate) async fn track_index_memory(member: MemberHandle) {
+pub(crate) async fn track_index_memory(member: MemberHandle, budget: Arc<MemoryBudget>) {
     let mut memory_reservation =
-        ClientBudget::new(&BUDGET, "").force_reserve(MemoryAccount::Index, 0);
+        ClientBudget::new(&budget, "").force_reserve(MemoryAccount::Index, 0);
     let mut last_measured_change_count = 0;
     let mut index_bytes = 0;
-    let mut warning_threshold = BUDGET.shared_bytes() / 2;
+    let mut warning_threshold = budget.shared_bytes() / 2;
 
     loop {
         let key_index = member.view().key_index().clone();
@@ -53,10 +50,10 @@ pub(crate) async fn track_index_memory(member: MemberHandle) {
             index_bytes + member.lease_table().memory_bytes() + member.auth().memory_bytes();
         memory_reservation.resize(total_bytes);
         if total_bytes > warning_threshold {
-            warning_threshold = total_bytes + BUDGET.shared_bytes() / 8;
+            warning_threshold = total_bytes + budget.shared_bytes() / 8;
             tracing::warn!(
                 "index-bytes" = total_bytes,
-                "budget-bytes" = BUDGET.shared_bytes(),
+                "budget-bytes" = budget.shared_bytes(),
                 "the key index and the leases use more than half of the memory budget; compact, \
                  delete keys, or raise the memory limit"
             );

@@ -9,12 +9,11 @@ use mainstay_client_api::{FeatureGateStatus, HttpAccessPolicy, ServerConfig};
 use mainstay_config::{AutoCompactionConfig, Config, FeatureGate, Url};
 use mainstay_connections::Http2Keepalive;
 use mainstay_events::EventSink;
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_logging::json_strings;
 use mainstay_member_runtime::{Bootstrap, RuntimeOptions};
 use mainstay_membership::Member;
 use mainstay_tls::TlsExpiryTracker;
-
-use crate::memory::BUDGET;
 
 /// How long a member with a damaged database or WAL tries to repair it from its peers, which may
 /// still be starting up themselves.
@@ -39,7 +38,11 @@ fn saturating_usize(number: u64) -> usize {
 }
 
 #[expect(clippy::too_many_lines, reason = "a flat mapping from flags to options")]
-pub(crate) fn runtime_options(config: &Config, events: EventSink) -> RuntimeOptions {
+pub(crate) fn runtime_options(
+    config: &Config,
+    budget: &MemoryBudget,
+    events: EventSink,
+) -> RuntimeOptions {
     let peer_urls = url_strings(&config.initial_advertise_peer_urls);
     RuntimeOptions {
         events,
@@ -112,11 +115,16 @@ pub(crate) fn runtime_options(config: &Config, events: EventSink) -> RuntimeOpti
         scrub_bytes_per_second: config.scrub.rate_megabytes.saturating_mul(1_000_000),
         initial_cluster: other_initial_members(config),
         no_fsync: config.system.no_fsync,
-        limits: mainstay_member_runtime::ByteLimits::for_memory(BUDGET.limit() as u64),
+        limits: mainstay_member_runtime::ByteLimits::for_memory(budget.limit() as u64),
+        client_limits: Arc::clone(budget.client_limits()),
     }
 }
 
-pub(crate) fn server_config(config: &Config, cert_expiry: &Arc<TlsExpiryTracker>) -> ServerConfig {
+pub(crate) fn server_config(
+    config: &Config,
+    budget: &Arc<MemoryBudget>,
+    cert_expiry: &Arc<TlsExpiryTracker>,
+) -> ServerConfig {
     let mainstay_config::KeepaliveConfig { interval, timeout, min_time } = config.keepalive;
     let interval = Some(interval).filter(|interval| !interval.is_zero());
     ServerConfig {
@@ -137,8 +145,7 @@ pub(crate) fn server_config(config: &Config, cert_expiry: &Arc<TlsExpiryTracker>
         enable_v2: config.enable_v2,
         extensive_metrics: config.metrics_extensive,
         features: feature_gate_statuses(config),
-        budget: Arc::clone(&BUDGET),
-        ..ServerConfig::default()
+        ..ServerConfig::new(Arc::clone(budget))
     }
 }
 
@@ -151,6 +158,7 @@ fn feature_gate_statuses(config: &Config) -> Vec<FeatureGateStatus> {
 /// connect long before clients are served.
 pub(crate) fn peer_server_config(
     config: &Config,
+    budget: &MemoryBudget,
     cert_expiry: &Arc<TlsExpiryTracker>,
 ) -> ServerConfig {
     ServerConfig {
@@ -161,13 +169,13 @@ pub(crate) fn peer_server_config(
         shards: 1,
         header_timeout: PEER_IDLE_TIMEOUT,
         // A separate budget ensures that peers never wait for memory that clients hold.
-        budget: Arc::new(mainstay_limits::memory::MemoryBudget::new(BUDGET.limit())),
-        ..ServerConfig::default()
+        ..ServerConfig::new(Arc::new(budget.new_sibling(budget.limit())))
     }
 }
 
 pub(crate) fn peer_options(
     config: &Config,
+    budget: &Arc<MemoryBudget>,
     events: EventSink,
 ) -> mainstay_peer::PeerTransportOptions {
     let query_connections =
@@ -181,7 +189,7 @@ pub(crate) fn peer_options(
     mainstay_peer::PeerTransportOptions {
         events,
         query_connections: query_connections as usize,
-        budget: Arc::clone(&BUDGET),
+        budget: Arc::clone(budget),
         peer_urls: url_strings(&config.initial_advertise_peer_urls),
         // As in upstream etcd: one second for queuing, plus one election timeout.
         dial_timeout: Duration::from_secs(1) + config.election_timeout,

@@ -9,6 +9,7 @@ use mainstay_client_api::{
 };
 use mainstay_config::{Config, PEER_URL_DEFAULT, Url};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_logging::json_strings;
 use mainstay_member_runtime::{BootError, MemberHandle, MemberRuntime, RuntimeOptions, StopReason};
 use mainstay_peer::PeerTransport;
@@ -51,7 +52,8 @@ enum StopCause {
 #[expect(clippy::too_many_lines, reason = "keeps the order of startup and shutdown in one place")]
 pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow::Result<()> {
     let insight = insight::new(config);
-    let mut options = runtime_options(config, insight.events.clone());
+    let budget = crate::memory::create_budget(&config.system.limits);
+    let mut options = runtime_options(config, &budget, insight.events.clone());
     preflight::prepare_process_resources(config)?;
     preflight::check_data_dir(&config.data_dir)?;
     preflight::check_permissions(&options);
@@ -59,26 +61,26 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let mut config = config.clone();
     auto_tls::ensure_certificates(&mut config)?;
     let config = &config;
-    let login_setup = tokens::set_up_login(config)?;
+    let login_setup = tokens::set_up_login(config, budget.client_limits())?;
     options.simple_token_ttl = login_setup.simple_token_ttl;
 
     let tokio_runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _tokio_guard = tokio_runtime.enter();
     let clock = Arc::new(OsClock::new());
-    let mut archive = open_archive(config, &options, clock.clone(), &tokio_runtime)?;
+    let mut archive = open_archive(config, &budget, &options, clock.clone(), &tokio_runtime)?;
 
     // Bind first, so that no member is created if an address is already in use.
     let cert_expiry = Arc::new(TlsExpiryTracker::new(insight.events.clone()));
     let client_listeners = BoundListeners::bind(ServerConfig {
         insight: insight.clone(),
-        ..server_config(config, &cert_expiry)
+        ..server_config(config, &budget, &cert_expiry)
     })?;
-    let peer_listeners = BoundListeners::bind(peer_server_config(config, &cert_expiry))?;
+    let peer_listeners = BoundListeners::bind(peer_server_config(config, &budget, &cert_expiry))?;
     let audit_log = audit::start(config.audit.as_ref())?;
 
     let peer_tls = bootstrap_cluster(config, &mut options, &cert_expiry)?;
     let mut data_dir_lock = preflight::DataDirLock::acquire(&options)?;
-    let peer_options = peer_options(config, insight.events.clone());
+    let peer_options = peer_options(config, &budget, insight.events.clone());
     let transport = PeerTransport::start(peer_options, peer_tls)?;
     let mut member_runtime = MemberRuntime::start(
         options,
@@ -94,7 +96,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let mut signals = StopSignals::listen()?;
     let handle = member_runtime.handle();
     transport.attach(Arc::new(handle.clone()));
-    tokio_runtime.spawn(crate::memory::track_index_memory(handle.clone()));
+    tokio_runtime.spawn(crate::memory::track_index_memory(handle.clone(), budget));
     traces::start(config, &insight)?;
     let insight_thread = insight::InsightThread::start(insight, handle.clone())?;
 
@@ -177,6 +179,7 @@ fn bootstrap_cluster(
 /// Opens the archive, and restores the member from it if the flags request that.
 fn open_archive(
     config: &Config,
+    budget: &Arc<MemoryBudget>,
     options: &RuntimeOptions,
     clock: Arc<OsClock>,
     tokio_runtime: &tokio::runtime::Runtime,
@@ -185,8 +188,8 @@ fn open_archive(
     if archive.needs_restore(config, options)? {
         // Bind the listeners briefly, so that a bad address or certificate is reported now rather
         // than after the standby is promoted.
-        BoundListeners::bind(server_config(config, &Arc::default()))?;
-        BoundListeners::bind(peer_server_config(config, &Arc::default()))?;
+        BoundListeners::bind(server_config(config, budget, &Arc::default()))?;
+        BoundListeners::bind(peer_server_config(config, budget, &Arc::default()))?;
         archive.restore_member(config, tokio_runtime)?;
     }
     Ok(Some(archive))

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mainstay_client_api::LoginAuthenticator;
 use mainstay_config::Config;
 use mainstay_credentials::{JwtOptions, JwtProvider, TokenKind, TokenOptionError};
+use mainstay_limits::ClientLimits;
 
 /// The member's authentication settings.
 pub(crate) struct LoginSetup {
@@ -19,8 +20,11 @@ pub(crate) struct LoginSetup {
 ///
 /// # Errors
 /// Returns upstream's error if the flag or a key file is invalid, and logs the details.
-pub(crate) fn set_up_login(config: &Config) -> Result<LoginSetup, TokenOptionError> {
-    build_login_setup(config).inspect_err(|error| {
+pub(crate) fn set_up_login(
+    config: &Config,
+    limits: &Arc<ClientLimits>,
+) -> Result<LoginSetup, TokenOptionError> {
+    build_login_setup(config, limits).inspect_err(|error| {
         if let Some(detail) = error.detail() {
             tracing::error!(error = detail, "problem loading JWT options");
         }
@@ -28,9 +32,12 @@ pub(crate) fn set_up_login(config: &Config) -> Result<LoginSetup, TokenOptionErr
     })
 }
 
-fn build_login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
+fn build_login_setup(
+    config: &Config,
+    limits: &Arc<ClientLimits>,
+) -> Result<LoginSetup, TokenOptionError> {
     let (kind, unknown_options) = mainstay_etcd::parse_auth_token_flag(config)?;
-    let login = LoginAuthenticator::new(config.auth.bcrypt_cost);
+    let login = LoginAuthenticator::new(config.auth.bcrypt_cost, Arc::clone(limits));
 
     Ok(match kind {
         TokenKind::Simple => {

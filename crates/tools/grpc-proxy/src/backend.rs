@@ -575,8 +575,9 @@ mod tests {
             // Nothing below awaits, so the tasks that dial the members never change their state.
             let endpoints = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"].map(str::to_owned);
             let options = ClientOptions::default();
-            let backend = BackendCluster::start(&endpoints, options, None, &Arc::default())
-                .expect("the endpoints are valid");
+            let backend =
+                BackendCluster::start(&endpoints, options, None, &MemoryBudget::for_tests())
+                    .expect("the endpoints are valid");
             assert_eq!(backend.metrics_endpoint().as_ref(), Some(&endpoints[0]));
 
             let members = backend.members.borrow().clone();

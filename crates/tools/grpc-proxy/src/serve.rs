@@ -18,7 +18,6 @@ use mainstay_connections::{
 };
 use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
 use mainstay_limits::Limit;
-use mainstay_limits::memory::MemoryBudget;
 use mainstay_tls::{ServerTls, run_until_revoked};
 use mainstay_types::limits::RESERVED_FDS;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -64,8 +63,9 @@ impl GrpcProxy {
         settings: ProxyConnectionSettings,
         stop: impl Future<Output = ()>,
     ) {
+        let stall_timeout = self.budget.client_limits().get_duration(Limit::StallSeconds);
         let new_admission_control = |budget, connections| {
-            Arc::new(AdmissionControl::new(budget, connections, Limit::StallSeconds.as_duration()))
+            Arc::new(AdmissionControl::new(budget, connections, stall_timeout))
         };
         let client_admission_control =
             new_admission_control(Arc::clone(&self.budget), connections_max());
@@ -74,7 +74,7 @@ impl GrpcProxy {
             // A metrics listener has its own memory and file descriptors, so that health probes
             // still work when clients have used up their limits.
             let admission_control = if listener.metrics_only {
-                let budget = Arc::new(MemoryBudget::new(self.budget.limit() / 4));
+                let budget = Arc::new(self.budget.new_sibling(self.budget.limit() / 4));
                 new_admission_control(budget, RESERVED_FDS as usize / 2)
             } else {
                 Arc::clone(&client_admission_control)
@@ -168,6 +168,7 @@ async fn handshake_and_serve(
     admission: &Rc<ConnectionAdmission>,
 ) {
     let remote = admission.remote();
+    let limits = admission.client().limits();
     set_tcp_options(&socket, TCP_KEEPALIVE);
     let metrics_only = listener.metrics_only;
     let Some(tls) = &listener.tls else {
@@ -175,9 +176,10 @@ async fn handshake_and_serve(
     };
 
     let handshake_result =
-        tokio::time::timeout(Limit::HandshakeSeconds.as_duration(), tls.accept(socket)).await;
+        tokio::time::timeout(limits.get_duration(Limit::HandshakeSeconds), tls.accept(socket))
+            .await;
     if handshake_result.is_err() {
-        Limit::HandshakeSeconds.record_refusal(remote);
+        limits.record_refusal(Limit::HandshakeSeconds, remote);
     }
     match handshake_result.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok((socket, revocation_guard)) => {
@@ -202,6 +204,7 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
     admission: &Rc<ConnectionAdmission>,
 ) {
     let remote = admission.remote();
+    let limits = admission.client().limits();
     let service_admission = Rc::clone(admission);
     let service = service_fn(move |request| {
         let proxy = Rc::clone(&proxy);
@@ -219,10 +222,10 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
         })
     });
 
-    let header_timeout = Limit::HeaderSeconds.as_duration();
+    let header_timeout = limits.get_duration(Limit::HeaderSeconds);
     let peek_result = tokio::time::timeout(header_timeout, RewindStream::peek_protocol(io)).await;
     if peek_result.is_err() {
-        Limit::HeaderSeconds.record_refusal(remote);
+        limits.record_refusal(Limit::HeaderSeconds, remote);
     }
     let Ok(Ok((protocol, io))) = peek_result else { return };
 
@@ -246,7 +249,7 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
                 poll_fn(|cx| connection.poll_without_shutdown(cx)).await
             };
             let (result, mut io, _) =
-                serve_http1(io, service, header_timeout, true, drive_connection).await;
+                serve_http1(io, service, limits, header_timeout, true, drive_connection).await;
             // The client may have closed the connection already.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, io.shutdown()).await;
             result

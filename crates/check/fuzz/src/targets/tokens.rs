@@ -13,6 +13,7 @@ use mainstay_client_api::fuzz_targets;
 use mainstay_credentials::{
     JwtProvider, SimpleTokens, TokenKind, parse_token_log_index, token_fingerprint,
 };
+use mainstay_limits::ClientLimits;
 use mainstay_proto::{Message as _, descriptors, etcdserverpb as pb};
 use mainstay_types::base64;
 use serde_json::Value;
@@ -38,7 +39,7 @@ struct TokenIssuers {
 fn token_issuers() -> &'static TokenIssuers {
     static ISSUERS: OnceLock<TokenIssuers> = OnceLock::new();
     ISSUERS.get_or_init(|| {
-        let simple_tokens = SimpleTokens::new(Duration::from_secs(60));
+        let simple_tokens = SimpleTokens::new(Duration::from_secs(60), ClientLimits::for_tests());
         simple_tokens.issue("alice", SIMPLE_TOKEN, NOW);
 
         let key_pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING)

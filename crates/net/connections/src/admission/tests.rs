@@ -18,6 +18,7 @@ const LARGE_MESSAGE_BYTES: usize = 700 << 10;
 
 fn new_connections<const N: usize>() -> [Rc<ConnectionAdmission>; N] {
     let budget = Arc::new(MemoryBudget::with_shared_bytes(
+        mainstay_limits::ClientLimits::for_tests(),
         16 * ACCOUNT_SHARE_BYTES,
         8 * ACCOUNT_SHARE_BYTES,
     ));

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use http::uri::Authority;
-use mainstay_limits::Limit;
 
 use super::MalformedHeaders;
 
@@ -82,8 +81,12 @@ impl DynamicTable {
     /// Rewrites a header block, replacing references to the dynamic table with literals.
     ///
     /// # Errors
-    /// Fails if the block is not valid HPACK, or expands beyond [`Limit::HeaderBytes`].
-    pub(super) fn rewrite(&mut self, block: &[u8]) -> Result<RewrittenHeaders, MalformedHeaders> {
+    /// Fails if the block is not valid HPACK, or expands beyond `max_len` bytes.
+    pub(super) fn rewrite(
+        &mut self,
+        block: &[u8],
+        max_len: usize,
+    ) -> Result<RewrittenHeaders, MalformedHeaders> {
         let mut input = block;
         let mut headers = RewrittenHeaders { block: Vec::new(), has_valid_authority: true };
 
@@ -127,7 +130,7 @@ impl DynamicTable {
                 continue;
             }
             field.write(&mut headers.block);
-            if headers.block.len() > Limit::HeaderBytes.as_usize() {
+            if headers.block.len() > max_len {
                 return Err(MalformedHeaders);
             }
         }

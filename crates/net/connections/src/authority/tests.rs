@@ -12,7 +12,7 @@ fn encode_frame(frame_type: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
 
 /// Returns the filtered bytes, or `None` if the filter would close the connection.
 fn filter_in_chunks(bytes: &[u8], chunk_len: usize) -> Option<Vec<u8>> {
-    let mut rewriter = HeaderRewriter::new();
+    let mut rewriter = HeaderRewriter::new(&ClientLimits::for_tests());
     let mut output = Vec::new();
     for chunk in bytes.chunks(chunk_len) {
         rewriter.filter(chunk, &mut output).ok()?;
@@ -101,7 +101,7 @@ impl TestRng {
 #[tokio::test(flavor = "current_thread")]
 async fn hpack_rewrite_preserves_random_headers() {
     let (client_io, server_io) = tokio::io::duplex(1 << 16);
-    let mut server_io = AuthorityFilter::new(server_io);
+    let mut server_io = AuthorityFilter::new(server_io, &ClientLimits::for_tests());
     server_io.rewriter.mode = FilterMode::Rewriting;
 
     let server_task = async {

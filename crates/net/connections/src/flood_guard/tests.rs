@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::task::Waker;
 
+use mainstay_limits::memory::MemoryBudget;
+
 use super::*;
 use crate::admission::AdmissionControl;
 
@@ -14,7 +16,7 @@ fn encode_frame(frame_type: u8, flags: u8, payload_len: usize) -> Vec<u8> {
 }
 
 fn untrusted_admission() -> ConnectionAdmission {
-    let control = AdmissionControl::new(Arc::default(), 100, std::time::Duration::ZERO);
+    let control = AdmissionControl::new(MemoryBudget::for_tests(), 100, std::time::Duration::ZERO);
     ConnectionAdmission::new(&Arc::new(control), "")
 }
 

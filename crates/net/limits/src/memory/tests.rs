@@ -7,7 +7,8 @@ const MIB: usize = 1 << 20;
 
 /// Creates clients of a budget that guarantees 8 MiB per account. Large responses may use 30 MiB.
 fn new_clients<const N: usize>() -> [ClientBudget; N] {
-    let budget = Arc::new(MemoryBudget::with_shared_bytes(128 * MIB, 64 * MIB));
+    let budget =
+        Arc::new(MemoryBudget::with_shared_bytes(ClientLimits::for_tests(), 128 * MIB, 64 * MIB));
     std::array::from_fn(|index| ClientBudget::new(&budget, &index.to_string()))
 }
 
@@ -150,4 +151,15 @@ fn concurrent_memory_reservations_never_exceed_capacity() {
     });
 
     assert_eq!(clients[0].budget().used_bytes(Responses), 0);
+}
+
+#[test]
+fn sibling_budget_shares_refusal_counters_but_not_memory() {
+    let budget = MemoryBudget::for_tests();
+    let client = ClientBudget::new(&Arc::new(budget.new_sibling(64 * MIB)), "");
+
+    let _reservation = client.force_reserve(MemoryAccount::Calls, MIB);
+    client.close(Limit::StallSeconds);
+    assert_eq!(budget.used_bytes(MemoryAccount::Calls), 0);
+    assert_eq!(budget.client_limits().refusals(Limit::StallSeconds), 1);
 }

@@ -126,8 +126,8 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
             .map_err(|(status, _)| cancel_reason(&status))
     }
 
-    fn client(&self) -> Option<WatchClient> {
-        Some(self.call.watch_client(Arc::clone(&self.client_name)))
+    fn client(&self) -> WatchClient {
+        self.call.watch_client(Arc::clone(&self.client_name))
     }
 }
 

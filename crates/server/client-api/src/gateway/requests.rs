@@ -10,7 +10,7 @@ use http_body::Body;
 use mainstay_connections::MessageReservation;
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Code, Status};
-use mainstay_limits::Limit;
+use mainstay_limits::{ClientLimits, Limit};
 use mainstay_proto::reflect::MessageDescriptor;
 use mainstay_proto_json::{JsonToProtoError, NextObject, ObjectSplitter, json_to_proto};
 use mainstay_types::limits::UNKNOWN_LENGTH_BYTES_MAX;
@@ -66,12 +66,15 @@ fn canceled_error() -> Status {
     Status::new(Code::Canceled, "context canceled")
 }
 
-async fn next_chunk<B: Body<Data = Bytes> + Unpin>(body: &mut B) -> Result<Option<Bytes>, Status> {
+async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
+    body: &mut B,
+    client_limits: &ClientLimits,
+) -> Result<Option<Bytes>, Status> {
     loop {
         let next_frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
-        let Ok(frame) = tokio::time::timeout(Limit::HeaderSeconds.as_duration(), next_frame).await
-        else {
-            Limit::HeaderSeconds.record_refusal("");
+        let timeout = client_limits.get_duration(Limit::HeaderSeconds);
+        let Ok(frame) = tokio::time::timeout(timeout, next_frame).await else {
+            client_limits.record_refusal(Limit::HeaderSeconds, "");
             return Err(Status::deadline_exceeded());
         };
 
@@ -91,6 +94,7 @@ async fn next_chunk<B: Body<Data = Bytes> + Unpin>(body: &mut B) -> Result<Optio
 /// `waits_for_full_body`, also reads and discards the rest of the body, as upstream does.
 pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
     limits: &BodyLimits,
+    client_limits: &ClientLimits,
     descriptor: &MessageDescriptor,
     mut body: B,
     waits_for_full_body: bool,
@@ -112,7 +116,7 @@ pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
             estimate_reservation_bytes(total_len, limits.max_json_bytes)
         };
         reservation.reserve(bytes_to_reserve).await?;
-        let Some(chunk) = next_chunk(&mut body).await? else { break };
+        let Some(chunk) = next_chunk(&mut body, client_limits).await? else { break };
 
         total_len += chunk.len();
         reservation.record_received_bytes(chunk.len());

@@ -9,6 +9,7 @@ use mainstay_credentials::{
     generate_simple_token_prefix, parse_bcrypt_cost, password_fingerprint, wall_clock,
 };
 use mainstay_grpc::{Code, Status, errors};
+use mainstay_limits::ClientLimits;
 use mainstay_member_runtime::{MemberHandle, RequestError, RequestField};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{BCRYPT_COST_DEFAULT, BOLT_KEY_BYTES_MAX};
@@ -43,22 +44,26 @@ enum TokenProvider {
     None,
 }
 
-impl Default for LoginAuthenticator {
-    /// Uses simple tokens and etcd's default bcrypt cost.
-    fn default() -> LoginAuthenticator {
-        LoginAuthenticator::new(BCRYPT_COST_DEFAULT)
-    }
-}
-
 impl LoginAuthenticator {
     /// Creates an authenticator that issues simple tokens and uses the given `--bcrypt-cost`.
-    pub fn new(bcrypt_cost: u32) -> LoginAuthenticator {
+    pub fn new(bcrypt_cost: u32, limits: Arc<ClientLimits>) -> LoginAuthenticator {
         LoginAuthenticator {
-            hasher: PasswordHasher::new(bcrypt_cost),
+            hasher: PasswordHasher::new(bcrypt_cost, limits),
             token_provider: TokenProvider::Simple,
             start_time: Instant::now(),
             max_bcrypt_cost: Mutex::new(CachedBcryptCost { auth_revision: 0, cost: bcrypt_cost }),
         }
+    }
+
+    /// Creates an authenticator that issues simple tokens and uses etcd's default bcrypt cost.
+    pub(crate) fn with_default_cost(limits: Arc<ClientLimits>) -> LoginAuthenticator {
+        LoginAuthenticator::new(BCRYPT_COST_DEFAULT, limits)
+    }
+
+    /// Creates an authenticator with the lowest bcrypt cost and limits of its own.
+    #[cfg(test)]
+    pub(crate) fn for_tests() -> LoginAuthenticator {
+        LoginAuthenticator::new(4, ClientLimits::for_tests())
     }
 
     /// Issues JWTs instead of simple tokens.

@@ -136,8 +136,8 @@ async fn run_http2<M: MemberApi>(
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
     let service =
         service_fn(move |request| Box::pin(handle_http2_request(Rc::clone(&context), request)));
-    let mut coalesced_io =
-        CoalescedWrites::new(AuthorityFilter::new(guarded_io), stream_window_bytes);
+    let filtered_io = AuthorityFilter::new(guarded_io, admission.client().limits());
+    let mut coalesced_io = CoalescedWrites::new(filtered_io, stream_window_bytes);
     let io = TokioIo::new(coalesced_io.clone());
     let result = {
         let connection = pin!(builder.serve_connection(io, service));
@@ -192,6 +192,7 @@ async fn run_http1<M: MemberApi>(
     let connection_future = serve_http1(
         coalesced_io.clone(),
         service,
+        admission.client().limits(),
         header_timeout,
         allows_idle_connection,
         async |connection| {

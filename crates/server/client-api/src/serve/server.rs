@@ -95,9 +95,17 @@ pub struct ServerConfig {
     pub max_connections: Option<usize>,
 }
 
+#[cfg(test)]
 impl Default for ServerConfig {
-    /// etcd's defaults, without any listener.
     fn default() -> ServerConfig {
+        ServerConfig::new(MemoryBudget::for_tests())
+    }
+}
+
+impl ServerConfig {
+    /// Returns etcd's defaults, without any listener. Timeouts come from the limits of `budget`.
+    pub fn new(budget: Arc<MemoryBudget>) -> ServerConfig {
+        let limits = budget.client_limits();
         ServerConfig {
             client_urls: Vec::new(),
             client_http_urls: Vec::new(),
@@ -111,14 +119,14 @@ impl Default for ServerConfig {
             max_concurrent_streams: u32::MAX,
             keepalive: Http2Keepalive::default(),
             peer_write_timeout: Duration::from_secs(5),
-            handshake_timeout: Limit::HandshakeSeconds.as_duration(),
-            header_timeout: Limit::HeaderSeconds.as_duration(),
+            handshake_timeout: limits.get_duration(Limit::HandshakeSeconds),
+            header_timeout: limits.get_duration(Limit::HeaderSeconds),
             drain_timeout: DRAIN_TIMEOUT,
-            stall_timeout: Limit::StallSeconds.as_duration(),
+            stall_timeout: limits.get_duration(Limit::StallSeconds),
             access: HttpAccessPolicy::default(),
             enable_gateway: true,
             enable_v2: false,
-            budget: Arc::default(),
+            budget,
             insight: Arc::default(),
             enable_pprof: false,
             extensive_metrics: false,
@@ -378,7 +386,7 @@ impl<M: MemberApi> ApiServer<M> {
             ),
             // A separate budget keeps health probes from waiting for memory that clients hold.
             metrics_admission: new_admission_control(
-                Arc::new(MemoryBudget::new(budget.limit() / 4)),
+                Arc::new(budget.new_sibling(budget.limit() / 4)),
                 self.metrics_connection_limit(),
             ),
             shards,

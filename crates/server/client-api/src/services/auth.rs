@@ -45,9 +45,9 @@ impl<M: MemberApi> Services<M> {
 
         // Enforce the limit before proposing, because upstream members do not check it on apply.
         if grows_auth_store(&request)
-            && self.member().auth().memory_bytes() >= Limit::AuthBytes.as_usize()
+            && self.member().auth().memory_bytes() >= self.limits().get_usize(Limit::AuthBytes)
         {
-            Limit::AuthBytes.record_refusal("");
+            self.limits().record_refusal(Limit::AuthBytes, "");
             let message = "mainstay: users and roles are too large: delete some, or raise --limits=auth-bytes";
             return Err(Status::new(Code::ResourceExhausted, message));
         }

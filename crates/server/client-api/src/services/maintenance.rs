@@ -36,9 +36,9 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
 
         if request.action() == pb::alarm_request::AlarmAction::Activate
-            && self.member().alarms().await?.len() >= Limit::Alarms.as_usize()
+            && self.member().alarms().await?.len() >= self.limits().get_usize(Limit::Alarms)
         {
-            Limit::Alarms.record_refusal("");
+            self.limits().record_refusal(Limit::Alarms, "");
             let message =
                 "mainstay: too many alarms are active: disarm some, or raise --limits=alarms";
             return Err(Status::new(Code::ResourceExhausted, message));

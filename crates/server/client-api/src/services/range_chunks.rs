@@ -207,10 +207,11 @@ impl<M: MemberApi> ChunkReader<M> {
                 return Ok(Some(remainder_reservation));
             }
 
+            let limits = self.memory_budget.limits();
             let stall_timeout =
-                Limit::StallSeconds.as_duration().saturating_mul(STALE_VIEW_STALL_FACTOR);
+                limits.get_duration(Limit::StallSeconds).saturating_mul(STALE_VIEW_STALL_FACTOR);
             if has_waited && view_age.saturating_sub(STALE_VIEW_GRACE_PERIOD) > stall_timeout {
-                Limit::StallSeconds.record_refusal("");
+                limits.record_refusal(Limit::StallSeconds, "");
                 let message = "the response's revision was compacted, and the member has no memory for the \
                      rest of the response";
                 return Err(Status::new(Code::Unavailable, message));

@@ -87,7 +87,7 @@ pub(crate) async fn serve(
     let mut encoder = MessageEncoder::default();
     let mut poller = FairPoller { consecutive_responses: 0, is_request_side_open: true };
     let mut permissions = WatcherPermissions::default();
-    let memory_budget = authorizer.client().map(|client| client.memory).unwrap_or_default();
+    let memory_budget = authorizer.client().memory;
 
     loop {
         match poll_fn(|cx| poller.poll(cx, &mut link, &mut authorizer, &mut requests)).await {

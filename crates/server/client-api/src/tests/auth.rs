@@ -33,7 +33,7 @@ pub(super) fn start_auth_member(name: &str) -> RealMember {
         name,
         RuntimeOptions::default(),
         local_config(),
-        LoginAuthenticator::new(4),
+        LoginAuthenticator::for_tests(),
     )
 }
 

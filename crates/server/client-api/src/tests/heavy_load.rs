@@ -34,7 +34,11 @@ fn load_test_config(shards: usize) -> ServerConfig {
     setrlimit(Resource::Nofile, Rlimit { current: max_open_files, maximum: max_open_files })
         .expect("the soft limit is raised");
 
-    let memory_budget = mainstay_limits::memory::MemoryBudget::new(256 << 20).into();
+    let memory_budget = mainstay_limits::memory::MemoryBudget::with_limit(
+        mainstay_limits::ClientLimits::for_tests(),
+        256 << 20,
+    )
+    .into();
     ServerConfig { shards, stall_timeout: TIMEOUT, budget: memory_budget, ..local_config() }
 }
 
@@ -108,7 +112,7 @@ fn concurrent_large_puts_succeed_with_token_from_another_connection() {
         "crowd-token",
         RuntimeOptions::default(),
         load_test_config(1),
-        LoginAuthenticator::new(4),
+        LoginAuthenticator::for_tests(),
     );
 
     run(async {
@@ -208,7 +212,7 @@ fn pooled_health_check_connections_stay_open() {
         "crowd-pool",
         RuntimeOptions::default(),
         load_test_config(2),
-        LoginAuthenticator::new(4),
+        LoginAuthenticator::for_tests(),
     );
     let check_liveness = async |socket: &mut TcpStream| {
         socket.write_all(b"GET /livez HTTP/1.1\r\nhost: m\r\n\r\n").await.expect("sent");
@@ -271,7 +275,7 @@ fn keepalive_stream_handles_burst_of_small_messages() {
         "crowd-small",
         RuntimeOptions::default(),
         load_test_config(1),
-        LoginAuthenticator::new(4),
+        LoginAuthenticator::for_tests(),
     );
 
     run(async {

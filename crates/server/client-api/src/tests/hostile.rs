@@ -234,7 +234,7 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
             &name,
             RuntimeOptions::default(),
             config,
-            LoginAuthenticator::new(4),
+            LoginAuthenticator::for_tests(),
         );
         run(async {
             let root_client = GrpcClient::connect(&member.address).await;
@@ -260,7 +260,7 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
 #[test]
 fn health_check_with_forged_token_does_not_protect_connection_from_eviction() {
     let config = config_with_max_connections(6);
-    let authenticator = LoginAuthenticator::new(4);
+    let authenticator = LoginAuthenticator::for_tests();
     let member = RealMember::start_with_login(
         "forged-token",
         RuntimeOptions::default(),

@@ -63,7 +63,8 @@ impl RealMember {
         options: RuntimeOptions,
         config: ServerConfig,
     ) -> RealMember {
-        RealMember::start_with_login(name, options, config, LoginAuthenticator::default())
+        let login = LoginAuthenticator::with_default_cost(Arc::clone(&options.client_limits));
+        RealMember::start_with_login(name, options, config, login)
     }
 
     pub(super) fn start_with_login(

@@ -454,7 +454,10 @@ fn downgrade_rejects_malformed_or_unsupported_version() {
 #[test]
 fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
     const RANGE: &str = "/etcdserverpb.KV/Range";
-    let memory_budget = std::sync::Arc::new(MemoryBudget::new(256 << 20));
+    let memory_budget = std::sync::Arc::new(MemoryBudget::with_limit(
+        mainstay_limits::ClientLimits::for_tests(),
+        256 << 20,
+    ));
     let server = FakeServer::start(crate::ServerConfig {
         budget: memory_budget.clone(),
         ..super::fake::local_config()

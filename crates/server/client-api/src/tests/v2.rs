@@ -22,7 +22,7 @@ fn start_v2_member(name: &str) -> RealMember {
         name,
         RuntimeOptions::default(),
         config,
-        LoginAuthenticator::new(4),
+        LoginAuthenticator::for_tests(),
     )
 }
 

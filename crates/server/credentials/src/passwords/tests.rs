@@ -21,7 +21,7 @@ fn login_attempt<'a>(
 
 #[test]
 fn password_check_accepts_only_matching_password() {
-    let hasher = PasswordHasher::new(4);
+    let hasher = PasswordHasher::new(4, ClientLimits::for_tests());
     block_on(async {
         let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "format matches Go's bcrypt");
@@ -54,7 +54,7 @@ fn password_check_accepts_only_matching_password() {
 
 #[test]
 fn password_hashing_rejects_password_over_72_bytes() {
-    let hasher = PasswordHasher::new(4);
+    let hasher = PasswordHasher::new(4, ClientLimits::for_tests());
     block_on(async {
         let long_password = "x".repeat(PASSWORD_BYTES_MAX + 1);
         assert_eq!(hasher.hash(long_password).await, Err(PasswordError::TooLong));
@@ -66,11 +66,14 @@ fn password_hashing_rejects_password_over_72_bytes() {
 fn failed_login_takes_same_bcrypt_rounds_for_every_user() {
     block_on(async {
         let hash_with_cost = async |cost| {
-            PasswordHasher::new(cost).hash("secret".into()).await.expect("hashing succeeds")
+            PasswordHasher::new(cost, ClientLimits::for_tests())
+                .hash("secret".into())
+                .await
+                .expect("hashing succeeds")
         };
         let low_cost_hash = hash_with_cost(4).await;
         let high_cost_hash = hash_with_cost(8).await;
-        let hasher = PasswordHasher::new(6);
+        let hasher = PasswordHasher::new(6, ClientLimits::for_tests());
 
         for (user, stored_hash) in [
             ("known", Some(&*high_cost_hash)),
@@ -96,7 +99,7 @@ fn failed_login_takes_same_bcrypt_rounds_for_every_user() {
 
 #[test]
 fn successful_login_is_cached_until_password_changes() {
-    let hasher = PasswordHasher::new(4);
+    let hasher = PasswordHasher::new(4, ClientLimits::for_tests());
     block_on(async {
         let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
         let correct_login = login_attempt("alice", "secret", Some(hash.as_bytes()));
@@ -132,7 +135,7 @@ fn successful_login_is_cached_until_password_changes() {
 
 #[test]
 fn concurrent_identical_logins_run_bcrypt_at_most_once_per_thread() {
-    let hasher = PasswordHasher::new(4);
+    let hasher = PasswordHasher::new(4, ClientLimits::for_tests());
     block_on(async {
         let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
         let rounds_before = hasher.bcrypt_rounds();
@@ -157,7 +160,7 @@ fn concurrent_identical_logins_run_bcrypt_at_most_once_per_thread() {
 
 #[test]
 fn many_logins_from_one_address_are_queued_not_rejected() {
-    let hasher = PasswordHasher::new(4);
+    let hasher = PasswordHasher::new(4, ClientLimits::for_tests());
     block_on(async {
         let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
 
@@ -179,7 +182,7 @@ fn many_logins_from_one_address_are_queued_not_rejected() {
 
 #[test]
 fn wrong_passwords_do_not_lock_out_user() {
-    let hasher = PasswordHasher::new(4);
+    let hasher = PasswordHasher::new(4, ClientLimits::for_tests());
     block_on(async {
         let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
         let correct_login = login_attempt("alice", "secret", Some(hash.as_bytes()));
@@ -223,7 +226,7 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
 /// the response.
 #[test]
 fn cached_login_does_not_bypass_queue() {
-    let hasher = PasswordHasher::new(4);
+    let hasher = PasswordHasher::new(4, ClientLimits::for_tests());
     block_on(async {
         let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
         let correct_login = login_attempt("alice", "secret", Some(hash.as_bytes()));

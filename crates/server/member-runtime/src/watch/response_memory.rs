@@ -197,6 +197,7 @@ impl ResponseMemory {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_limits::ClientLimits;
     use mainstay_limits::memory::MemoryBudget;
 
     use super::*;
@@ -205,8 +206,14 @@ mod tests {
 
     /// Returns a client whose budget fits three responses of [`large_events`].
     fn new_client(needs_copies: bool) -> WatchClient {
-        let memory =
-            ClientBudget::new(&Arc::new(MemoryBudget::with_shared_bytes(16 * MIB, 8 * MIB)), "");
+        let memory = ClientBudget::new(
+            &Arc::new(MemoryBudget::with_shared_bytes(
+                ClientLimits::for_tests(),
+                16 * MIB,
+                8 * MIB,
+            )),
+            "",
+        );
         WatchClient { name: None, memory, needs_copies }
     }
 

@@ -157,6 +157,7 @@ fn set_up_without_threads() -> (WatchFixture, WatchWorkers) {
         seed: 1,
         hooks: Arc::new(()),
         limits: ByteLimits::default(),
+        client_limits: ClientLimits::for_tests(),
     };
 
     let (handle, watch, history) = new(deps);
@@ -331,7 +332,11 @@ fn event_is_delivered_to_each_of_1000_watch_streams() {
 
 #[test]
 fn outbox_limits_queued_responses_and_pending_commands() {
-    let client = WatchClient { name: None, memory: ClientBudget::default(), needs_copies: false };
+    let client = WatchClient {
+        name: None,
+        memory: ClientBudget::new(&MemoryBudget::for_tests(), ""),
+        needs_copies: false,
+    };
     let outbox = Outbox::new(Arc::default(), usize::MAX, WATCH_OUTBOX_RESPONSES_MAX, None, client);
     let mut cx = Context::from_waker(Waker::noop());
     let new_response = || WatchReply::refused(1, "no");

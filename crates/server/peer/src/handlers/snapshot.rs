@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body;
 use mainstay_connections::RaftBody;
-use mainstay_limits::Limit;
+use mainstay_limits::{ClientLimits, Limit};
 use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::limits::{
@@ -277,6 +277,7 @@ where
     B::Error: std::fmt::Display,
 {
     let (command_sender, command_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
+    let limits = shared.memory.limits();
     let shared = Arc::clone(shared);
     let writer_task = tokio::task::spawn_blocking(move || {
         let write_result = write_db_file(&**shared.local_member(), &message, command_receiver);
@@ -295,8 +296,8 @@ where
         let mut received_bytes = 0;
         while let Some(chunk) = next_chunk(&mut body).await? {
             received_bytes += chunk.len() as u64;
-            if is_transfer_too_slow(received_bytes, start_time.elapsed().as_secs()) {
-                Limit::SnapshotRate.record_refusal("");
+            if is_transfer_too_slow(limits, received_bytes, start_time.elapsed().as_secs()) {
+                limits.record_refusal(Limit::SnapshotRate, "");
                 return Err(SnapshotReceiveError::TooSlow);
             }
             command_sender
@@ -322,9 +323,9 @@ where
 }
 
 /// Returns whether a transfer is so slow that it should be aborted to free its permit.
-fn is_transfer_too_slow(received_bytes: u64, elapsed_secs: u64) -> bool {
+fn is_transfer_too_slow(limits: &ClientLimits, received_bytes: u64, elapsed_secs: u64) -> bool {
     elapsed_secs > PEER_SNAPSHOT_GRACE_SECONDS
-        && received_bytes / elapsed_secs < Limit::SnapshotRate.get()
+        && received_bytes / elapsed_secs < limits.get(Limit::SnapshotRate)
 }
 
 /// Writes the file and returns its length. The file is discarded if the channel closes before
@@ -377,13 +378,14 @@ fn deliver_message(
 
 #[cfg(test)]
 mod tests {
-    use super::is_transfer_too_slow;
+    use super::{ClientLimits, is_transfer_too_slow};
 
     #[test]
     fn slow_snapshot_transfer_is_aborted_only_after_grace_period() {
-        assert!(!is_transfer_too_slow(0, 60));
-        assert!(is_transfer_too_slow(60 << 10, 61));
-        assert!(!is_transfer_too_slow(1 << 20, 61));
-        assert!(is_transfer_too_slow(100 << 20, 100 << 10));
+        let limits = ClientLimits::for_tests();
+        assert!(!is_transfer_too_slow(&limits, 0, 60));
+        assert!(is_transfer_too_slow(&limits, 60 << 10, 61));
+        assert!(!is_transfer_too_slow(&limits, 1 << 20, 61));
+        assert!(is_transfer_too_slow(&limits, 100 << 20, 100 << 10));
     }
 }

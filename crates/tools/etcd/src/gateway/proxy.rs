@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_connections::acquire_connection_permit;
+use mainstay_connections::ConnectionPermits;
 use mainstay_dial::{
     TCP_KEEPALIVE, TcpDialer, deadline_after, parse_host_and_port, set_tcp_options,
 };
@@ -16,7 +15,6 @@ use mainstay_types::format_duration;
 use mainstay_types::limits::RESERVED_FDS;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::{LocalSet, spawn_local};
 
 use super::targets::{Target, TargetSelector};
@@ -42,14 +40,13 @@ pub(super) async fn run(
 ) -> Infallible {
     let selector = RefCell::new(TargetSelector::new(targets));
     let proxy = Rc::new(TcpProxy { selector, rng: RefCell::default(), retry_delay });
-    let permits = Arc::new(Semaphore::new(max_client_connections()));
+    let permits = ConnectionPermits::new(max_client_connections());
 
     let accept_loop = async {
         spawn_local(redial_unreachable_members(Rc::clone(&proxy)));
         loop {
-            // At the limit, new connections wait in the listen backlog. Acquiring a permit
-            // cannot fail, because the semaphore is never closed.
-            let permit = acquire_connection_permit(&permits).await.ok();
+            // At the limit, new connections wait in the listen backlog.
+            let permit = permits.acquire().await;
             match listener.accept().await {
                 Ok((client, _)) => {
                     let proxy = Rc::clone(&proxy);
@@ -72,7 +69,7 @@ pub(super) async fn run(
 fn max_client_connections() -> usize {
     let fd_limit = descriptor_limit();
     let connection_limit = fd_limit.saturating_sub(RESERVED_FDS.min(fd_limit / 2)) / 2;
-    usize::try_from(connection_limit).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
+    usize::try_from(connection_limit).unwrap_or(usize::MAX)
 }
 
 /// Connects to a member.

@@ -7,6 +7,7 @@ use std::task::Waker;
 
 use bytes::Buf as _;
 use mainstay_grpc::Code;
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_watch::WatchResponseBody;
 
 use super::*;
@@ -45,8 +46,9 @@ impl WatchLink for FakeStream {
 }
 
 impl WatchAuthorizer for FakeStream {
-    fn client(&self) -> Option<mainstay_member_runtime::WatchClient> {
-        None
+    fn client(&self) -> mainstay_member_runtime::WatchClient {
+        let memory = ClientBudget::new(&MemoryBudget::for_tests(), "");
+        mainstay_member_runtime::WatchClient { name: None, memory, needs_copies: false }
     }
 
     fn authorize(

@@ -44,7 +44,7 @@ impl AuditFixture {
         let settings = AuditLogSettings { path: path.clone(), rotation: None, policy };
         let audit_log = AuditLog::start(settings).expect("started");
 
-        let authenticator = LoginAuthenticator::new(4);
+        let authenticator = LoginAuthenticator::for_tests();
         let member = RealMember::start_with_audit_log(
             name,
             RuntimeOptions::default(),

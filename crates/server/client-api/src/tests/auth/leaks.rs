@@ -64,7 +64,7 @@ fn unauthorized_writes_do_not_raise_the_quota_alarm() {
         "auth-told-quota",
         options,
         local_config(),
-        LoginAuthenticator::new(4),
+        LoginAuthenticator::for_tests(),
     );
 
     run(async {

@@ -216,7 +216,7 @@ impl MatrixFixture {
             name,
             RuntimeOptions::default(),
             config,
-            LoginAuthenticator::new(4),
+            LoginAuthenticator::for_tests(),
         );
         MatrixFixture { member, authority, cert_dir: dir }
     }
