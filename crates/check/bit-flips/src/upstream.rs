@@ -3,12 +3,13 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use anyhow::bail;
 use mainstay_env_sim::SimDisk;
 use mainstay_testing::http::TestHttpClient;
+use mainstay_testing::{EtcdProcess, EtcdWaitError};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -18,7 +19,6 @@ use crate::responses::ResponseDigests;
 
 /// If etcd is not serving after this time, it is considered to have rejected the directory.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
-const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of historical revisions to read.
 const OLD_REVISIONS: i64 = 6;
 /// A zero byte in base64. Used as both key and range end, it selects all keys.
@@ -87,36 +87,30 @@ impl UpstreamEtcd {
         let directory = TempDataDir::copy_from(disk)?;
         let mainstay_testing::MemberPorts { client: client_port, peer: peer_port } =
             mainstay_testing::free_ports();
-        let log_file = fs::File::create(directory.0.path().join("log"))?;
         let local_url = |port: u16| format!("http://127.0.0.1:{port}");
 
-        let child = Command::new(&self.binary)
+        let mut command = Command::new(&self.binary);
+        command
             .arg(format!("--data-dir={}", directory.0.path().join("data").display()))
             .arg(format!("--listen-client-urls={}", local_url(client_port)))
             // Advertise a fixed URL, because the member list is part of the comparison.
             .arg("--advertise-client-urls=http://127.0.0.1:2379")
-            .arg(format!("--listen-peer-urls={}", local_url(peer_port)))
-            .stdout(Stdio::null())
-            .stderr(log_file)
-            .spawn()?;
-        let mut process = KillOnDrop(child);
+            .arg(format!("--listen-peer-urls={}", local_url(peer_port)));
+        let process =
+            EtcdProcess::try_spawn_with_log_file(command, &directory.0.path().join("log"))?;
 
-        let start_time = Instant::now();
         let range_request = json!({ "key": ALL_KEYS, "range_end": ALL_KEYS });
-        let all_keys_response = loop {
-            if let Ok(Some(status)) = process.0.try_wait() {
-                bail!("etcd exited with {status}: {}", directory.last_error_line());
-            }
-            match post_json(client_port, "/v3/kv/range", &range_request) {
-                Ok(response) if response["header"].is_object() => break response,
-                _ if start_time.elapsed() > STARTUP_TIMEOUT => {
-                    bail!("etcd did not become ready");
-                }
-                _ => std::thread::sleep(STARTUP_POLL_INTERVAL),
-            }
+        let read_all_keys = || {
+            let response = post_json(client_port, "/v3/kv/range", &range_request).ok()?;
+            response["header"].is_object().then_some(response)
         };
-
-        read_responses(client_port, &all_keys_response)
+        match process.try_wait_for(STARTUP_TIMEOUT, read_all_keys) {
+            Ok(all_keys_response) => read_responses(client_port, &all_keys_response),
+            Err(EtcdWaitError::Exited(status)) => {
+                bail!("etcd exited with {status}: {}", last_error_line(&process.log()))
+            }
+            Err(EtcdWaitError::TimedOut(_)) => bail!("etcd did not become ready"),
+        }
     }
 }
 
@@ -170,17 +164,6 @@ fn post_json(port: u16, path: &str, body: &Value) -> anyhow::Result<Value> {
     Ok(serde_json::from_slice(&response.body)?)
 }
 
-/// A child process that is killed when dropped.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// A temporary directory that holds etcd's data directory (`data`) and its log (`log`).
 struct TempDataDir(TempDir);
 
@@ -200,11 +183,10 @@ impl TempDataDir {
         }
         Ok(directory)
     }
+}
 
-    fn last_error_line(&self) -> String {
-        let log = fs::read_to_string(self.0.path().join("log")).unwrap_or_default();
-        let is_error = |line: &&str| line.contains("fatal") || line.contains("panic");
-        let line = log.lines().rev().find(is_error).or(log.lines().last());
-        line.unwrap_or_default().chars().take(300).collect()
-    }
+fn last_error_line(log: &str) -> String {
+    let is_error = |line: &&str| line.contains("fatal") || line.contains("panic");
+    let line = log.lines().rev().find(is_error).or(log.lines().last());
+    line.unwrap_or_default().chars().take(300).collect()
 }

@@ -26,7 +26,6 @@ pub use node::ClusterNode;
 pub use relays::PeerRelays;
 pub use requests::ClusterNodeStatus;
 
-use crate::signal::Signal;
 use crate::{TestDirectory, report_missing};
 
 /// Number of additional hosts, for members that join later.
@@ -297,8 +296,7 @@ impl ProcessCluster {
     /// Panics if the member does not exit in time.
     pub fn stop(&mut self, member: usize) -> Duration {
         let start = Instant::now();
-        self.nodes[member].signal(Signal::TERM);
-        self.nodes[member].wait_for_exit();
+        self.nodes[member].stop();
         start.elapsed()
     }
 

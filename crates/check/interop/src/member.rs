@@ -2,13 +2,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
 
-use mainstay_testing::{MemberPorts, TIMEOUT, http, pause_with_backoff, until_some};
+use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, http};
 
 use crate::cluster::Implementation;
-use crate::signal::{self, Signal};
 use crate::{mainstay_binary, secrets};
 
 /// Which etcd implementation a standalone member runs.
@@ -74,19 +73,10 @@ impl LaunchSpec {
             EtcdKind::Mainstay => mainstay_binary("etcd"),
             EtcdKind::Upstream => Implementation::Upstream.binary()?,
         };
-        let MemberPorts { client: client_port, peer: peer_port } = self.ports;
-        let client_url = format!("http://127.0.0.1:{client_port}");
-        let peer_url = format!("http://127.0.0.1:{peer_port}");
 
         let mut command = Command::new(binary);
         command
-            .arg("--name=m1")
-            .arg(format!("--data-dir={}", self.data_dir.display()))
-            .arg(format!("--listen-client-urls={client_url}"))
-            .arg(format!("--advertise-client-urls={client_url}"))
-            .arg(format!("--listen-peer-urls={peer_url}"))
-            .arg(format!("--initial-advertise-peer-urls={peer_url}"))
-            .arg(format!("--initial-cluster=m1={peer_url}"))
+            .args(MemberFlags::loopback("m1", &self.data_dir, self.ports).to_single_member_args())
             .args(&self.flags)
             .envs(mainstay_testing::go_env_vars())
             .envs(self.env_vars.iter().cloned())
@@ -99,33 +89,26 @@ impl LaunchSpec {
         self.data_dir.with_extension(format!("{:?}.log", self.kind))
     }
 
+    /// Starts the member without waiting for it. Returns `None` if upstream etcd is missing.
+    pub fn spawn(&self) -> Option<EtcdProcess> {
+        Some(EtcdProcess::spawn_with_log_file(self.command()?, &self.log_path()))
+    }
+
     /// Starts the member and waits until it is healthy. Returns `None` if upstream etcd is missing.
     ///
     /// # Panics
     /// Panics with the member's log if it exits or does not become healthy in time.
     pub fn run(&self) -> Option<StandaloneMember> {
-        let log_path = self.log_path();
-        let log_file = fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&log_path)
-            .unwrap_or_else(|e| panic!("{}: {e}", log_path.display()));
-
-        let mut command = self.command()?;
-        command.stdout(Stdio::null()).stderr(log_file);
-        let child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-
-        let mut member = StandaloneMember { child: Some(child), spec: self.clone(), log_path };
-        member.wait_healthy();
+        let member = StandaloneMember { process: self.spawn()?, spec: self.clone() };
+        member.process.wait_healthy(&member.endpoint());
         Some(member)
     }
 }
 
 /// A running standalone member, which is killed on drop.
 pub struct StandaloneMember {
-    child: Option<Child>,
+    process: EtcdProcess,
     spec: LaunchSpec,
-    log_path: PathBuf,
 }
 
 impl StandaloneMember {
@@ -141,11 +124,8 @@ impl StandaloneMember {
     }
 
     /// Returns the process ID.
-    ///
-    /// # Panics
-    /// Panics if the member has been stopped.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the member is running").id()
+        self.process.pid()
     }
 
     /// Returns the CPU time that the member has used, in clock ticks. Unlike wall-clock time, it is
@@ -164,7 +144,7 @@ impl StandaloneMember {
 
     /// Returns the member's log, including earlier runs of this implementation on the same data.
     pub fn log(&self) -> String {
-        fs::read_to_string(&self.log_path).unwrap_or_default()
+        fs::read_to_string(self.spec.log_path()).unwrap_or_default()
     }
 
     /// Returns the body of an HTTP GET on the client port.
@@ -180,63 +160,28 @@ impl StandaloneMember {
     /// # Panics
     /// Panics if the member does not exit in time.
     pub fn stop(self) {
-        assert!(signal::send(self.pid(), Signal::TERM), "failed to signal the member");
-        self.wait_for_exit();
+        self.process.stop();
     }
 
     /// Waits for the member to exit on its own and returns its exit status.
     ///
     /// # Panics
     /// Panics if the member does not exit in time.
-    pub fn wait_for_exit(mut self) -> ExitStatus {
-        let description = format!("the member exits; its log is {}", self.log_path.display());
-        let child = self.child.as_mut().expect("the member is running");
-        let status = until_some(&description, || {
-            child.try_wait().expect("failed to poll the child process")
-        });
-        self.child = None;
-        status
+    pub fn wait_for_exit(self) -> ExitStatus {
+        self.process.wait_for_exit()
     }
 
     /// Kills the member with SIGKILL.
-    pub fn kill(mut self) {
-        self.kill_process();
-    }
-
-    fn kill_process(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // The process may already have exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-
-    fn wait_healthy(&mut self) {
-        let start = Instant::now();
-        loop {
-            if let Some(status) =
-                self.child.as_mut().and_then(|child| child.try_wait().ok().flatten())
-            {
-                panic!("{:?} exited with {status}; it logged:\n{}", self.spec.kind, self.log());
-            }
-
-            // A member with a full disk counts as healthy, because it still serves reads.
-            let health = self.http_get("/health?exclude=NOSPACE");
-            if health.is_ok_and(|body| body.contains(r#""health":"true""#)) {
-                return;
-            }
-
-            assert!(start.elapsed() < TIMEOUT, "not healthy; it logged:\n{}", self.log());
-            pause_with_backoff(start);
-        }
+    pub fn kill(self) {
+        self.process.kill();
     }
 }
 
 impl Drop for StandaloneMember {
     fn drop(&mut self) {
-        self.kill_process();
+        self.process.kill();
         if self.spec.kind == EtcdKind::Mainstay {
-            secrets::assert_no_password_logged(&self.log_path);
+            secrets::assert_no_password_logged(&self.spec.log_path());
         }
     }
 }

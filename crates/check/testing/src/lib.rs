@@ -2,7 +2,8 @@
 //! hosts, an HTTP client, and polling for conditions.
 //!
 //! This crate must not depend on any other Mainstay crate, so that all of them can use it. Its
-//! modules are independent of each other; start reading with the functions in this file.
+//! modules are largely independent; start reading with the functions in this file, and with
+//! [`EtcdProcess`], which runs `etcd` for tests and benchmarks.
 //!
 //! Some tests need third-party binaries or privileges that not every machine has. They request
 //! them with [`find_upstream_binary`], [`find_tool`] or [`unshare_command`]. If a prerequisite is
@@ -13,8 +14,10 @@
 //! fails the test instead.
 
 mod directory;
+mod etcd_process;
 mod hosts;
 pub mod http;
+mod member_flags;
 mod ports;
 pub mod signal;
 mod skipped;
@@ -29,7 +32,9 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
 pub use directory::TestDirectory;
+pub use etcd_process::{EtcdProcess, EtcdWaitError};
 pub use hosts::{HostsError, SimulatedHosts};
+pub use member_flags::MemberFlags;
 pub use ports::{MemberPorts, free_ports};
 pub use skipped::{SkippedTest, last_skipped_tests, take_skipped_tests};
 pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_env_vars, is_soak};

@@ -2,19 +2,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::SimulatedHosts;
+use mainstay_testing::{EtcdProcess, MemberFlags, SimulatedHosts};
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::measure::cgroup::Cgroup;
-use crate::measure::grpc_client::{Connection, Endpoint};
+use crate::measure::grpc_client::{Connection, Endpoint, encode_message};
 use crate::measure::runner::LoadTarget;
 
 /// A CA, and a single leaf certificate that both servers and clients use.
@@ -102,10 +102,11 @@ pub(crate) fn load_client_config(
 
 /// The backend quota, large enough for a million keys and everything that the workloads write.
 const QUOTA_BYTES: u64 = 8 << 30;
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running server. Dropping it kills the process.
 pub(crate) struct ServerProcess {
-    child: Child,
+    process: EtcdProcess,
     pub(crate) endpoint: Endpoint,
 }
 
@@ -206,8 +207,8 @@ impl ServerProcess {
     /// took.
     pub(crate) async fn start(spec: &ServerSpec<'_>) -> anyhow::Result<(ServerProcess, Duration)> {
         let started_at = Instant::now();
-        let mut server = ServerProcess::spawn(spec)?;
-        server.wait_ready(started_at, &spec.log_path()).await?;
+        let server = ServerProcess::spawn(spec)?;
+        server.wait_ready(started_at).await?;
         Ok((server, started_at.elapsed()))
     }
 
@@ -229,29 +230,18 @@ impl ServerProcess {
         let address = format!("{}:{}", spec.host.address(), spec.ports.client);
         let client_url = format!("{scheme}://{address}");
         let peer_url = format!("http://{}", spec.peer_address());
-        let log_path = spec.log_path();
-        let log_file =
-            fs::File::create(&log_path).with_context(|| log_path.display().to_string())?;
 
         command
-            .arg(format!("--name={}", spec.name))
-            .arg(format!("--data-dir={}", spec.data_dir.display()))
-            .arg(format!("--listen-client-urls={client_url}"))
-            .arg(format!("--advertise-client-urls={client_url}"))
-            .arg(format!("--listen-peer-urls={peer_url}"))
-            .arg(format!("--initial-advertise-peer-urls={peer_url}"))
+            .args(MemberFlags::new(spec.name, &spec.data_dir, &client_url, &peer_url).to_args())
             .arg(format!("--initial-cluster={}", spec.initial_cluster()))
             .arg("--log-level=warn")
             .args(spec.certificates.map(Certificates::server_flags).unwrap_or_default())
             .arg(format!("--quota-backend-bytes={QUOTA_BYTES}"))
-            .args(&spec.flags)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log_file);
-        let child = command.spawn().with_context(|| spec.binary.display().to_string())?;
+            .args(&spec.flags);
+        let process = spawn_with_empty_log(command, &spec.log_path())?;
 
         let tls = spec.certificates.map(|certificates| Arc::clone(&certificates.client_config));
-        Ok(ServerProcess { child, endpoint: Endpoint { address, tls } })
+        Ok(ServerProcess { process, endpoint: Endpoint { address, tls } })
     }
 
     /// Starts `binary` as a gRPC proxy in front of this server, and waits until it is ready.
@@ -260,7 +250,6 @@ impl ServerProcess {
         binary: &Path,
         log_path: &Path,
     ) -> anyhow::Result<ServerProcess> {
-        let log_file_error = |error: std::io::Error| anyhow!("{}: {error}", log_path.display());
         let address = format!("127.0.0.1:{}", ServerPorts::allocate().client);
 
         let mut command = Command::new(binary);
@@ -268,52 +257,52 @@ impl ServerProcess {
             .args(["grpc-proxy", "start"])
             .arg(format!("--listen-addr={address}"))
             .arg(format!("--advertise-client-url={address}"))
-            .arg(format!("--endpoints={}", self.endpoint.address))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(fs::File::create(log_path).map_err(log_file_error)?);
-        let child = command.spawn().with_context(|| binary.display().to_string())?;
+            .arg(format!("--endpoints={}", self.endpoint.address));
+        let process = spawn_with_empty_log(command, log_path)?;
 
-        let mut proxy = ServerProcess { child, endpoint: Endpoint { address, tls: None } };
-        proxy.wait_ready(Instant::now(), log_path).await?;
+        let proxy = ServerProcess { process, endpoint: Endpoint { address, tls: None } };
+        proxy.wait_ready(Instant::now()).await?;
         Ok(proxy)
     }
 
     /// Waits until the server serves a linearizable read, for up to 60 s after `started_at`.
-    pub(crate) async fn wait_ready(
-        &mut self,
-        started_at: Instant,
-        log_path: &Path,
-    ) -> anyhow::Result<()> {
-        loop {
-            if let Ok(Some(status)) = self.child.try_wait() {
-                bail!("the server exited with {status}; see {}", log_path.display());
-            }
-            if started_at.elapsed() > Duration::from_secs(60) {
-                bail!("no response within 60 s; see {}", log_path.display());
-            }
-
-            if self.is_ready().await {
-                return Ok(());
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+    pub(crate) async fn wait_ready(&self, started_at: Instant) -> anyhow::Result<()> {
+        let request = pb::RangeRequest { key: "ready".into(), ..Default::default() };
+        self.retry_call("/etcdserverpb.KV/Range", &request, started_at, READY_POLL_INTERVAL).await
     }
 
-    async fn is_ready(&self) -> bool {
-        let Ok(connection) = Connection::open(&self.endpoint).await else { return false };
-        let request = pb::RangeRequest { key: "ready".into(), ..Default::default() };
-        let result: Result<pb::RangeResponse, _> =
-            connection.unary("/etcdserverpb.KV/Range", &request).await;
-        result.is_ok()
+    /// Makes a unary call on a new connection every `interval` until it succeeds, for up to 60 s
+    /// after `started_at`. The waits of [`EtcdProcess`] would block the runtime, and their backoff
+    /// would distort the measured times.
+    pub(crate) async fn retry_call(
+        &self,
+        path: &str,
+        request: &impl prost::Message,
+        started_at: Instant,
+        interval: Duration,
+    ) -> anyhow::Result<()> {
+        let mut ticker = tokio::time::interval(interval);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        loop {
+            ticker.tick().await;
+            self.ensure_running()?;
+            if started_at.elapsed() > Duration::from_secs(60) {
+                bail!("no response within 60 s; the server logged:\n{}", self.process.log_tail());
+            }
+
+            let Ok(connection) = Connection::open(&self.endpoint).await else { continue };
+            if connection.unary_bytes(path, encode_message(request)).await.is_ok() {
+                return Ok(());
+            }
+        }
     }
 
     /// Fails if the process has exited.
-    pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
-        match self.child.try_wait() {
-            Ok(Some(status)) => Err(anyhow!("the server exited with {status}")),
-            _ => Ok(()),
+    pub(crate) fn ensure_running(&self) -> anyhow::Result<()> {
+        if let Some(status) = self.process.exit_status() {
+            bail!("the server exited with {status}; it logged:\n{}", self.process.log_tail());
         }
+        Ok(())
     }
 
     /// Returns a workload target that consists of this server only.
@@ -326,27 +315,23 @@ impl ServerProcess {
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.pid()
     }
 
-    /// Blocks until the process exits.
-    pub(crate) fn wait_for_exit(&mut self) {
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.wait();
+    /// Blocks until the process exits, and starts it again without waiting until it is ready.
+    pub(crate) fn restart_after_exit(&mut self) -> anyhow::Result<()> {
+        self.process.wait_for_exit();
+        Ok(self.process.restart()?)
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.
-    pub(crate) fn kill(mut self) {
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    pub(crate) fn kill(self) {
+        self.process.kill();
     }
 }
 
-impl Drop for ServerProcess {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Spawns `command`, and discards the log of earlier runs in the same directory.
+fn spawn_with_empty_log(command: Command, log_path: &Path) -> anyhow::Result<EtcdProcess> {
+    fs::write(log_path, "").with_context(|| log_path.display().to_string())?;
+    Ok(EtcdProcess::try_spawn_with_log_file(command, log_path)?)
 }

@@ -83,7 +83,7 @@ async fn benchmark_server(
     let mut metrics = RunMetrics::default();
     remove_data_dir(&spec.data_dir)?;
     let key_space = measure_loading(config, spec, &mut metrics).await?;
-    let mut server = measure_restarts(spec, &mut metrics).await?;
+    let server = measure_restarts(spec, &mut metrics).await?;
 
     let hash_latency = probe_hash_kv(&server.endpoint)
         .await
@@ -101,7 +101,7 @@ async fn benchmark_server(
         metrics.add(position, name, latency.as_secs_f64() * 1e3);
     }
 
-    measure_workloads(config, spec, &mut server, key_space, &mut metrics).await?;
+    measure_workloads(config, spec, &server, key_space, &mut metrics).await?;
     let final_stats = process::read_stats(server.pid());
     metrics.add(70, "highest RSS after the restart, MB", final_stats.rss_peak as f64 / MB);
 
@@ -116,7 +116,7 @@ async fn measure_loading(
     spec: &ServerSpec<'_>,
     metrics: &mut RunMetrics,
 ) -> anyhow::Result<KeySpace> {
-    let (mut server, _) = ServerProcess::start(spec).await?;
+    let (server, _) = ServerProcess::start(spec).await?;
 
     let stats_before = process::read_stats(server.pid());
     let started_at = std::time::Instant::now();
@@ -217,7 +217,7 @@ const WORKLOADS: [ReportedWorkload; 5] = [
 async fn measure_workloads(
     config: &ComparisonConfig,
     spec: &ServerSpec<'_>,
-    server: &mut ServerProcess,
+    server: &ServerProcess,
     key_space: KeySpace,
     metrics: &mut RunMetrics,
 ) -> anyhow::Result<()> {

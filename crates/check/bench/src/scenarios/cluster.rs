@@ -53,7 +53,7 @@ async fn benchmark_cluster(
     certificates: Option<&Certificates>,
     workloads: &[Workload],
 ) -> anyhow::Result<Vec<WorkloadResult>> {
-    let mut cluster = BenchCluster::start(config, side, certificates, None).await?;
+    let cluster = BenchCluster::start(config, side, certificates, None).await?;
     let name = side.name();
     let leader_index = cluster.wait_for_leader().await?;
     let endpoint = &cluster.members[leader_index].server.endpoint;
@@ -80,7 +80,7 @@ async fn benchmark_cluster(
     Ok(results)
 }
 
-/// A running member, and the settings needed to restart it.
+/// A running member, and the settings with which it was started.
 pub(crate) struct RunningMember<'a> {
     pub(crate) server: ServerProcess,
     pub(crate) spec: ServerSpec<'a>,
@@ -163,16 +163,16 @@ impl<'a> BenchCluster<'a> {
             members.push(RunningMember { server: ServerProcess::spawn(&spec)?, spec });
         }
 
-        let mut cluster = BenchCluster { members };
+        let cluster = BenchCluster { members };
         cluster.wait_ready().await?;
         Ok(cluster)
     }
 
     /// Waits until every member serves a linearizable read.
-    pub(crate) async fn wait_ready(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_ready(&self) -> anyhow::Result<()> {
         let started_at = Instant::now();
-        for member in &mut self.members {
-            member.server.wait_ready(started_at, &member.spec.log_path()).await?;
+        for member in &self.members {
+            member.server.wait_ready(started_at).await?;
         }
         Ok(())
     }
@@ -192,8 +192,8 @@ impl<'a> BenchCluster<'a> {
         }
     }
 
-    fn ensure_running(&mut self) -> anyhow::Result<()> {
-        for member in &mut self.members {
+    fn ensure_running(&self) -> anyhow::Result<()> {
+        for member in &self.members {
             member.server.ensure_running()?;
         }
         Ok(())

@@ -167,14 +167,14 @@ async fn benchmark_server(
 ) -> anyhow::Result<Vec<WorkloadResult>> {
     let name = spec.name;
     remove_data_dir(&spec.data_dir)?;
-    let (mut server, _) = ServerProcess::start(spec).await?;
+    let (server, _) = ServerProcess::start(spec).await?;
     let key_space = config
         .fill_if_needed(workloads, &server.endpoint)
         .await
         .with_context(|| name.to_string())?;
 
     let proxy_log_path = spec.data_dir.with_extension("proxy.log");
-    let mut proxy_process = match proxy_binary {
+    let proxy_process = match proxy_binary {
         Some(binary) => Some(server.start_proxy(binary, &proxy_log_path).await?),
         None => None,
     };
@@ -190,7 +190,7 @@ async fn benchmark_server(
         };
         let result = run_workload(&target, &plan).await;
         // Check for a crash first, because it would explain any request error.
-        for server_process in std::iter::once(&mut server).chain(&mut proxy_process) {
+        for server_process in std::iter::once(&server).chain(&proxy_process) {
             server_process.ensure_running().with_context(|| format!("{name}: {workload}"))?;
         }
         let result = result.with_context(|| format!("{name}: {workload}"))?;

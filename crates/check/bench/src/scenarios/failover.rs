@@ -13,7 +13,7 @@ use tokio::sync::mpsc::Sender;
 
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::report::{format_ratio, print_line};
-use crate::measure::servers::{ServerProcess, binary_version};
+use crate::measure::servers::binary_version;
 use crate::measure::stats::{PerSide, Side, run_order};
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
@@ -248,9 +248,7 @@ async fn restore_failed_member(
         LeaderFault::Paused => send_signal(pid, Signal::SIGCONT)?,
         LeaderFault::Partitioned => {}
         LeaderFault::Killed | LeaderFault::Terminated => {
-            let member = &mut cluster.members[leader_index];
-            member.server.wait_for_exit();
-            member.server = ServerProcess::spawn(&member.spec)?;
+            cluster.members[leader_index].server.restart_after_exit()?;
         }
     }
     cluster.wait_ready().await

@@ -176,7 +176,7 @@ async fn run_attack(
     attack: Attack,
 ) -> anyhow::Result<AttackResult> {
     remove_data_dir(&spec.data_dir)?;
-    let (mut server, _) = ServerProcess::start(spec).await?;
+    let (server, _) = ServerProcess::start(spec).await?;
     store_large_values(&server.endpoint).await?;
     let healthy_connection = Connection::open(&server.endpoint).await?;
 

@@ -109,8 +109,8 @@ impl LargeDatabaseBenchmark<'_> {
 
     async fn start_server(&self, cgroup: &Cgroup) -> anyhow::Result<(ServerProcess, Duration)> {
         let started_at = Instant::now();
-        let mut server = ServerProcess::spawn_in_cgroup(self.spec, cgroup)?;
-        server.wait_ready(started_at, &self.spec.log_path()).await?;
+        let server = ServerProcess::spawn_in_cgroup(self.spec, cgroup)?;
+        server.wait_ready(started_at).await?;
         Ok((server, started_at.elapsed()))
     }
 
@@ -208,11 +208,11 @@ impl LargeDatabaseBenchmark<'_> {
             .map(|(header, member)| (header.member_id, member.id))
             .context("no member was added")?;
 
-        let mut new_member = ServerProcess::spawn_in_cgroup(&spec, cgroup)?;
+        let new_member = ServerProcess::spawn_in_cgroup(&spec, cgroup)?;
         let promote_request = pb::MemberPromoteRequest { id: new_id };
         let promotion = retry_membership_change(&connection, "MemberPromote", promote_request);
         self.measure_task(&old_member, 70, "new member until promoted", promotion).await?;
-        new_member.wait_ready(Instant::now(), &spec.log_path()).await?;
+        new_member.wait_ready(Instant::now()).await?;
 
         let transfer_request = pb::MoveLeaderRequest { target_id: new_id };
         connection

@@ -73,8 +73,7 @@ async fn benchmark_learner_join(
     config: &ComparisonConfig,
     side: Side,
 ) -> anyhow::Result<RunMetrics> {
-    let mut cluster =
-        BenchCluster::start_with_flags(config, side, &member_flags(config, side)).await?;
+    let cluster = BenchCluster::start_with_flags(config, side, &member_flags(config, side)).await?;
     let leader_index = cluster.wait_for_leader().await?;
     let endpoint = cluster.members[leader_index].server.endpoint.clone();
 

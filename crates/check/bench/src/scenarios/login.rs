@@ -83,7 +83,7 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig, use_jwt: bool) -> a
 
 async fn benchmark_server(spec: &ServerSpec<'_>, duration: Duration) -> anyhow::Result<RunMetrics> {
     remove_data_dir(&spec.data_dir)?;
-    let (mut server, _) = ServerProcess::start(spec).await?;
+    let (server, _) = ServerProcess::start(spec).await?;
 
     let mut metrics = RunMetrics::default();
     let result = collect_metrics(&server, duration, &mut metrics).await;

@@ -137,7 +137,7 @@ async fn benchmark_server(
     let mut metrics = RunMetrics::default();
     probe_idle_disk(&spec.data_dir, &mut metrics).await.context("disk probe")?;
 
-    let (mut server, _) = ServerProcess::start(spec).await?;
+    let (server, _) = ServerProcess::start(spec).await?;
     let snapshot_path = spec.data_dir.with_extension("snapshot");
     let result =
         collect_metrics(&server, spec, config, &snapshot_path, selection, &mut metrics).await;

@@ -67,7 +67,7 @@ async fn benchmark_server(
     config: &ComparisonConfig,
 ) -> anyhow::Result<RunMetrics> {
     remove_data_dir(&spec.data_dir)?;
-    let (mut server, _) = ServerProcess::start(spec).await?;
+    let (server, _) = ServerProcess::start(spec).await?;
 
     let mut metrics = RunMetrics::default();
     let result = collect_metrics(&server, spec, config, &mut metrics).await;

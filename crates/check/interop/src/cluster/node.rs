@@ -3,16 +3,14 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use mainstay_testing::TIMEOUT;
-use mainstay_testing::{MemberPorts, SimulatedHosts};
+use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, SimulatedHosts};
 
 use super::{Implementation, UpstreamVersion};
 use crate::secrets;
-use crate::signal::{self, Signal};
+use crate::signal::Signal;
 
 /// A member's addresses and data directory, and its process while it is running.
 pub struct ClusterNode {
@@ -39,10 +37,10 @@ pub struct ClusterNode {
     pub(super) mainstay_flags: Vec<String>,
     /// The simulated hosts and this member's index among them, if it has its own host.
     host: Option<(Arc<SimulatedHosts>, usize)>,
-    child: Option<Child>,
+    /// The latest process, which is kept for its log after it exits.
+    process: Option<EtcdProcess>,
+    is_running: bool,
     is_paused: bool,
-    /// Offset in the log file at which the output of the latest run begins.
-    log_offset: u64,
 }
 
 impl ClusterNode {
@@ -67,9 +65,9 @@ impl ClusterNode {
             snapshot_catchup_entries: 0,
             mainstay_flags: Vec::new(),
             host: None,
-            child: None,
+            process: None,
+            is_running: false,
             is_paused: false,
-            log_offset: 0,
         }
     }
 
@@ -96,32 +94,32 @@ impl ClusterNode {
 
     /// Returns whether the member was started and has not been seen to exit since.
     pub fn is_running(&self) -> bool {
-        self.child.is_some()
+        self.is_running
     }
 
     /// Returns the process ID while the member runs.
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.is_running.then(|| self.running_process().pid())
+    }
+
+    fn running_process(&self) -> &EtcdProcess {
+        let process = self.process.as_ref().filter(|_| self.is_running);
+        process.unwrap_or_else(|| panic!("{} is not running", self.name))
     }
 
     /// Starts the member with `extra_flags`. Returns `None` if the binary is missing.
     pub(super) fn spawn(&mut self, extra_flags: &[String]) -> Option<()> {
-        assert!(self.child.is_none(), "{} is already running", self.name);
-        let mut command = self.command(extra_flags)?;
+        assert!(!self.is_running, "{} is already running", self.name);
+        let command = self.command(extra_flags)?;
 
-        let path = self.log_path();
-        let mut log_file = fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&path)
-            .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-        self.log_offset = log_file.metadata().map_or(0, |metadata| metadata.len());
         // All runs share one log file, so mark where this one begins.
-        let _ = writeln!(log_file, "=== {:?} {command:?}", self.implementation);
+        let log_path = self.log_path();
+        if let Ok(mut log_file) = fs::File::options().create(true).append(true).open(&log_path) {
+            let _ = writeln!(log_file, "=== {:?} {command:?}", self.implementation);
+        }
 
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log_file);
-        let child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-        self.child = Some(child);
+        self.process = Some(EtcdProcess::spawn_with_log_file(command, &log_path));
+        self.is_running = true;
         self.is_paused = false;
         Some(())
     }
@@ -130,18 +128,18 @@ impl ClusterNode {
     pub fn command(&self, extra_flags: &[String]) -> Option<Command> {
         let binary = self.binary.clone().or_else(|| self.implementation.binary())?;
         let client_url = format!("http://{}", self.endpoint());
+        let peer_url = format!("http://{}:{}", self.address, self.peer_port);
+        let member_flags = MemberFlags {
+            advertised_peer_url: self.peer_url(),
+            ..MemberFlags::new(&self.name, &self.data_dir, &client_url, &peer_url)
+        };
         let mut command = match &self.host {
             None => Command::new(binary),
             Some((hosts, host_index)) => hosts.command(*host_index, &binary),
         };
 
         command
-            .arg(format!("--name={}", self.name))
-            .arg(format!("--data-dir={}", self.data_dir.display()))
-            .arg(format!("--listen-client-urls={client_url}"))
-            .arg(format!("--advertise-client-urls={client_url}"))
-            .arg(format!("--listen-peer-urls=http://{}:{}", self.address, self.peer_port))
-            .arg(format!("--initial-advertise-peer-urls={}", self.peer_url()))
+            .args(member_flags.to_args())
             .args(&self.flags)
             .args(extra_flags)
             .envs(mainstay_testing::go_env_vars());
@@ -164,55 +162,43 @@ impl ClusterNode {
 
     /// Returns everything that the member has logged since it was last started.
     pub fn log(&self) -> String {
-        let contents = fs::read(self.log_path()).unwrap_or_default();
-        let offset = usize::try_from(self.log_offset).unwrap_or(0).min(contents.len());
-        String::from_utf8_lossy(&contents[offset..]).into_owned()
+        self.process.as_ref().map(EtcdProcess::log).unwrap_or_default()
     }
 
     /// Returns the last lines of [`ClusterNode::log`], for error messages.
     pub fn log_tail(&self) -> String {
-        let log = self.log();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(25)..].join("\n")
+        self.process.as_ref().map(EtcdProcess::log_tail).unwrap_or_default()
     }
 
     fn log_path(&self) -> PathBuf {
         self.data_dir.with_extension("log")
     }
 
-    pub(super) fn signal(&self, signal: Signal) {
-        let pid = self.pid().unwrap_or_else(|| panic!("{} is not running", self.name));
-        assert!(signal::send(pid, signal), "failed to signal {}", self.name);
-    }
-
     /// Returns the exit status if the process has exited. The status is returned only once.
     pub fn try_wait(&mut self) -> Option<ExitStatus> {
-        let status = self.child.as_mut()?.try_wait().expect("failed to poll the child process")?;
-        self.child = None;
+        if !self.is_running {
+            return None;
+        }
+        let status = self.running_process().exit_status()?;
+        self.is_running = false;
         Some(status)
     }
 
-    /// Waits for the process to exit and returns its exit status.
-    pub(super) fn wait_for_exit(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(status) = self.try_wait() {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "{} did not exit:\n{}", self.name, self.log_tail());
-            std::thread::sleep(Duration::from_millis(2));
-        }
+    /// Sends SIGTERM and waits for the process to exit.
+    pub(super) fn stop(&mut self) {
+        self.running_process().stop();
+        self.is_running = false;
     }
 
     /// Pauses the process with SIGSTOP.
     pub fn pause(&mut self) {
-        self.signal(Signal::STOP);
+        self.running_process().signal(Signal::STOP);
         self.is_paused = true;
     }
 
     /// Resumes the process with SIGCONT.
     pub fn resume(&mut self) {
-        self.signal(Signal::CONT);
+        self.running_process().signal(Signal::CONT);
         self.is_paused = false;
     }
 
@@ -223,11 +209,10 @@ impl ClusterNode {
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // The process may already have exited.
-            let _ = child.kill();
-            let _ = child.wait();
+        if let Some(process) = &self.process {
+            process.kill();
         }
+        self.is_running = false;
         self.is_paused = false;
     }
 }

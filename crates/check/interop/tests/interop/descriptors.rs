@@ -1,41 +1,23 @@
 //! Tests of a member that runs out of file descriptors.
 
-use std::fs::OpenOptions;
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use crate::disk_slow::{current_thread_runtime, put_request, read_test_key};
 use crate::long_timeouts;
 use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, mainstay_binary};
-use mainstay_testing::until;
+use mainstay_testing::EtcdProcess;
 
 /// Starts a member under `ulimit -n`. The member reserves some descriptors for its own files.
-fn spawn_with_fd_limit(fd_limit: u32, spec: &LaunchSpec) -> Child {
-    let command = spec.command().expect("the Mainstay binary exists");
-    let log_path = spec.data_dir.with_extension("log");
-    let log = OpenOptions::new().create(true).append(true).open(log_path).expect("a log file");
-
-    Command::new("sh")
+fn spawn_with_fd_limit(fd_limit: u32, spec: &LaunchSpec) -> EtcdProcess {
+    let member_command = spec.command().expect("the Mainstay binary exists");
+    let mut command = Command::new("sh");
+    command
         .args(["-c", &format!("ulimit -n {fd_limit}; exec \"$0\" \"$@\"")])
         .arg(mainstay_binary("etcd"))
-        .args(command.get_args())
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(log)
-        .spawn()
-        .expect("the shell starts")
-}
-
-/// Process that is killed on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+        .args(member_command.get_args());
+    EtcdProcess::spawn_with_log_file(command, &spec.log_path())
 }
 
 /// More clients connect than there are descriptors. Connected clients are served, the member can
@@ -45,12 +27,12 @@ fn connection_flood_leaves_file_descriptors_for_member_files() {
     let directory = TestDirectory::new("crowd");
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--snapshot-count=5");
-    let _member = KillOnDrop(spawn_with_fd_limit(300, &spec));
+    let member = spawn_with_fd_limit(300, &spec);
     let address = ("127.0.0.1", spec.ports.client);
     let endpoint = format!("http://{}:{}", address.0, address.1);
 
     let runtime = current_thread_runtime();
-    until("the client port is open", || TcpStream::connect(address).is_ok());
+    member.wait_until("the client port is open", || TcpStream::connect(address).is_ok());
     let client = runtime.block_on(async {
         let client = Client::connect(&endpoint, &long_timeouts::options())
             .await

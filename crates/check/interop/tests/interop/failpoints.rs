@@ -3,15 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mainstay_interop::secrets::CapturedOutputs;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports, mainstay_binary};
 use mainstay_testing::http::TestHttpClient;
-use mainstay_testing::{MemberPorts, workspace_binaries};
-use mainstay_testing::{TIMEOUT, pause};
+use mainstay_testing::{EtcdProcess, MemberPorts, workspace_binaries};
 
 /// Failpoints that are only hit by a follower that receives a snapshot.
 const FOLLOWER_FAILPOINTS: [&str; 8] = [
@@ -51,11 +50,10 @@ fn failpoints_etcd() -> &'static Path {
 
 /// A member built with failpoints. It is killed on drop.
 struct FailpointsMember {
-    child: Child,
+    process: EtcdProcess,
     failpoints_port: u16,
     client_port: u16,
     peer_port: u16,
-    log_path: PathBuf,
 }
 
 impl FailpointsMember {
@@ -65,44 +63,17 @@ impl FailpointsMember {
         let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")));
         let MemberPorts { client: client_port, peer: peer_port } = spec.ports;
         let normal_command = spec.command().expect("the Mainstay binary exists");
-        let log_path = directory.join(format!("{name}.log"));
-        let log_file = std::fs::File::create(&log_path).expect("create the log file");
 
-        let child = Command::new(failpoints_etcd())
+        let mut command = Command::new(failpoints_etcd());
+        command
             .args(normal_command.get_args())
             .args(flags)
             .env("GOFAIL_HTTP", format!("127.0.0.1:{failpoints_port}"))
-            .env("GOFAIL_FAILPOINTS", failpoints)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log_file)
-            .spawn()
-            .expect("etcd starts");
+            .env("GOFAIL_FAILPOINTS", failpoints);
 
-        let mut member =
-            FailpointsMember { child, failpoints_port, client_port, peer_port, log_path };
-        member.wait_until("healthy", |member| {
-            let health = http_request(member.client_port, "GET", "/health", "");
-            health.is_some_and(|(_, body)| body.contains(r#""health":"true""#))
-        });
-        member
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(&self.log_path).unwrap_or_default()
-    }
-
-    /// Polls `condition`, and panics with the member's log on timeout.
-    fn wait_until(
-        &mut self,
-        description: &str,
-        mut condition: impl FnMut(&mut FailpointsMember) -> bool,
-    ) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !condition(self) {
-            assert!(Instant::now() < deadline, "timed out: {description}; log:\n{}", self.log());
-            pause();
-        }
+        let process = EtcdProcess::spawn_with_log_file(command, &spec.log_path());
+        process.wait_healthy(&format!("127.0.0.1:{client_port}"));
+        FailpointsMember { process, failpoints_port, client_port, peer_port }
     }
 
     /// Sends a request to the failpoint HTTP API, and returns the status and body.
@@ -132,16 +103,8 @@ impl FailpointsMember {
     fn run_etcdctl_ok(&self, args: &[&str]) -> String {
         let output = self.run_etcdctl(args);
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{args:?}: {stderr}\n{}", self.log());
+        assert!(output.status.success(), "{args:?}: {stderr}\n{}", self.process.log());
         String::from_utf8_lossy(&output.stdout).into_owned()
-    }
-}
-
-impl Drop for FailpointsMember {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -153,7 +116,7 @@ fn http_request(port: u16, method: &str, path: &str, body: &str) -> Option<(u16,
 }
 
 /// Sends requests that hit every failpoint that a single-member cluster can reach.
-fn trigger_failpoints(member: &mut FailpointsMember) {
+fn trigger_failpoints(member: &FailpointsMember) {
     // The in-memory Raft log is only compacted after a hundred entries.
     for value in 0..12 {
         for key in 0..10 {
@@ -172,7 +135,7 @@ fn trigger_failpoints(member: &mut FailpointsMember) {
         .stdout(Stdio::null())
         .spawn()
         .expect("a watcher starts");
-    member.wait_until("a watch response is sent", |member| {
+    member.process.wait_until("a watch response is sent", || {
         member.run_etcdctl_ok(&["put", "k1", "watched"]);
         member.hit_counts()["beforeSendWatchResponse"] > 0
     });
@@ -198,10 +161,10 @@ fn every_failpoint_is_hit_and_counted() {
     };
 
     let leader_flags = build_flags(&["--compaction-batch-limit=2"]);
-    let mut member =
+    let member =
         FailpointsMember::start(directory.path(), "m1", &set_all_failpoints("off"), &leader_flags);
-    trigger_failpoints(&mut member);
-    member.wait_until("every single-member failpoint is hit", |member| {
+    trigger_failpoints(&member);
+    member.process.wait_until("every single-member failpoint is hit", || {
         member.run_etcdctl_ok(&["put", "k", "v"]);
         let hit_counts = member.hit_counts();
         let is_not_hit_yet =
@@ -223,9 +186,9 @@ fn every_failpoint_is_hit_and_counted() {
         "--initial-cluster-state=existing",
     ]);
 
-    let mut follower =
+    let follower =
         FailpointsMember::start(directory.path(), "m2", &set_all_failpoints("off"), &join_flags);
-    follower.wait_until("every follower failpoint is hit", |follower| {
+    follower.process.wait_until("every follower failpoint is hit", || {
         let hit_counts = follower.hit_counts();
         !FOLLOWER_FAILPOINTS.iter().any(|name| hit_counts[*name] == 0)
     });
@@ -245,7 +208,7 @@ fn failpoint_names() -> &'static [String] {
 #[ignore = "soak: builds etcd with failpoints"]
 fn failpoint_http_api_matches_gofail() {
     let directory = TestDirectory::new("failpoints-face");
-    let mut member = FailpointsMember::start(directory.path(), "m1", "", &[]);
+    let member = FailpointsMember::start(directory.path(), "m1", "", &[]);
 
     assert_eq!(
         member.failpoints_request("PUT", "/beforeCommit", "1*sleep(5)->off"),
@@ -265,7 +228,7 @@ fn failpoint_http_api_matches_gofail() {
     }
 
     member.run_etcdctl_ok(&["put", "k", "v"]);
-    member.wait_until("the hit is counted", |member| member.hit_counts()["raftBeforeSave"] > 0);
+    member.process.wait_until("the hit is counted", || member.hit_counts()["raftBeforeSave"] > 0);
 
     assert_eq!(member.failpoints_request("DELETE", "/afterCommit", "").0, 204);
     assert_eq!(member.failpoints_request("DELETE", "/afterCommit", "").0, 400);
@@ -293,12 +256,13 @@ fn failpoint_http_api_matches_gofail() {
     assert_eq!(member.failpoints_request("PUT", "/raftBeforeSave", "panic"), (204, String::new()));
     // The member may exit before it responds.
     let _ = member.run_etcdctl(&["--command-timeout=2s", "put", "k", "lost"]);
-    member.wait_until("the member exits", |member| {
-        member.child.try_wait().is_ok_and(|status| status.is_some())
-    });
-    let status = member.child.wait().expect("wait for the child");
-    assert_eq!(status.code(), Some(2), "{}", member.log());
-    assert!(member.log().contains("failpoint panic: raftBeforeSave"), "{}", member.log());
+    let status = member.process.wait_for_exit();
+    assert_eq!(status.code(), Some(2), "{}", member.process.log());
+    assert!(
+        member.process.log().contains("failpoint panic: raftBeforeSave"),
+        "{}",
+        member.process.log()
+    );
 }
 
 /// The log must not reveal the values or passwords of requests that are in flight during a panic.
@@ -312,7 +276,7 @@ fn panic_log_contains_no_secrets() {
         ("canary-password-51ab", "user", "user add somebody:canary-password-51ab"),
     ] {
         let flags = ["--log-level=debug".to_owned(), "--bcrypt-cost=4".to_owned()];
-        let mut member = FailpointsMember::start(directory.path(), name, "", &flags);
+        let member = FailpointsMember::start(directory.path(), name, "", &flags);
         if name == "login" {
             member.run_etcdctl_ok(&["user", "add", &format!("root:{secret}")]);
             member.run_etcdctl_ok(&["user", "grant-role", "root", "root"]);
@@ -324,11 +288,9 @@ fn panic_log_contains_no_secrets() {
         let line = format!("--command-timeout=2s {line}");
         // The member may exit before it responds.
         let _ = member.run_etcdctl(&line.split(' ').collect::<Vec<_>>());
-        member.wait_until("the member exits", |member| {
-            member.child.try_wait().is_ok_and(|status| status.is_some())
-        });
+        member.process.wait_for_exit();
 
-        let log = member.log();
+        let log = member.process.log();
         assert!(log.contains(&format!("failpoint panic: {failpoint}")), "{log}");
         let mut outputs = CapturedOutputs::default();
         outputs.add("the log", log);

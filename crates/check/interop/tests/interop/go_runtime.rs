@@ -11,7 +11,7 @@ use mainstay_interop::{
     EtcdKind, InteractiveProcess, LaunchSpec, TestDirectory, find_tool, free_ports,
     mainstay_binary, unshare_command,
 };
-use mainstay_testing::MemberPorts;
+use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts};
 use tokio::net::TcpSocket;
 
 use crate::disk_slow::current_thread_runtime;
@@ -25,9 +25,9 @@ fn run_ok(command: &mut Command) -> String {
 }
 
 /// Starts a server, and waits until it logs `message`.
-fn start_and_wait_for_log(command: &mut Command, message: &str) -> InteractiveProcess {
-    let server = InteractiveProcess::start(command);
-    while !server.next_stderr_line().contains(message) {}
+fn start_and_wait_for_log(command: Command, message: &str) -> EtcdProcess {
+    let server = EtcdProcess::spawn(command);
+    server.wait_for_log(message);
     server
 }
 
@@ -39,21 +39,22 @@ fn start_two_members(
     address: &str,
     ports: [MemberPorts; 2],
     new_command: impl Fn(&str) -> Command,
-) -> [InteractiveProcess; 2] {
+) -> [EtcdProcess; 2] {
     let client_ports = ports.map(|ports| ports.client);
     let peer_ports = ports.map(|ports| ports.peer);
     let peer_url = |index: usize| format!("http://etcd.test:{}", peer_ports[index]);
     let start_member = |index: usize, flags: &[&str]| {
+        let member_flags = MemberFlags {
+            name: format!("m{index}"),
+            data_dir: directory.path().join(index.to_string()),
+            client_url: format!("http://{address}:{}", client_ports[index]),
+            advertised_client_url: format!("http://etcd.test:{}", client_ports[index]),
+            peer_url: format!("http://{address}:{}", peer_ports[index]),
+            advertised_peer_url: peer_url(index),
+        };
         let mut command = new_command("etcd");
-        command
-            .arg(format!("--name=m{index}"))
-            .arg("--data-dir")
-            .arg(directory.path().join(index.to_string()));
-        command.arg(format!("--listen-client-urls=http://{address}:{}", client_ports[index]));
-        command.arg(format!("--advertise-client-urls=http://etcd.test:{}", client_ports[index]));
-        command.arg(format!("--listen-peer-urls=http://{address}:{}", peer_ports[index]));
-        command.arg(format!("--initial-advertise-peer-urls={}", peer_url(index)));
-        start_and_wait_for_log(command.args(flags), "ready to serve client requests")
+        command.args(member_flags.to_args()).args(flags);
+        start_and_wait_for_log(command, "ready to serve client requests")
     };
 
     let first_member = start_member(0, &[&format!("--initial-cluster=m0={}", peer_url(0))]);
@@ -112,7 +113,7 @@ fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
         let mut command = new_command("etcd");
         command.args([name, "start", "--listen-addr", &address]);
         command.arg(format!("--endpoints=etcd.test:{client_port}"));
-        let _server = start_and_wait_for_log(&mut command, ready_message);
+        let _server = start_and_wait_for_log(command, ready_message);
         let mut put_command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         run_ok(put_command.args(["--endpoints", &address, "put", "k", name]));
     }
@@ -191,10 +192,8 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
     let url = format!("https://127.0.0.1:{}", spec.ports.client);
     let mut member_command = spec.command().expect("the Mainstay binary exists");
     member_command.args(["--listen-client-urls", &url, "--cert-file=crt", "--key-file=key"]);
-    let _member = start_and_wait_for_log(
-        member_command.current_dir(directory.path()),
-        "ready to serve client requests",
-    );
+    member_command.current_dir(directory.path());
+    let _member = start_and_wait_for_log(member_command, "ready to serve client requests");
 
     // Process substitution passes each file as a pipe, which can be read only once.
     let script = r#"exec "$0" "$@" --cacert <(cat crt) --cert <(cat crt) --key <(cat key) put k v"#;

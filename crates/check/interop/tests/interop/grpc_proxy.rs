@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::ctl::{
@@ -16,14 +16,14 @@ use mainstay_interop::{
     find_upstream_binary, free_ports, mainstay_binary,
 };
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::{MemberPorts, TIMEOUT};
+use mainstay_testing::{EtcdProcess, MemberPorts, TIMEOUT};
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 /// A running `etcd grpc-proxy` and the address that it listens on.
 struct ProxyProcess {
-    process: InteractiveProcess,
+    process: EtcdProcess,
     address: String,
 }
 
@@ -34,11 +34,10 @@ fn start_proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> Proxy
     command
         .args(["grpc-proxy", "start", "--endpoints", endpoints, "--listen-addr", &address])
         .args(["--advertise-client-url", &address])
-        .args(flags)
-        .stdin(Stdio::null());
+        .args(flags);
 
-    let process = InteractiveProcess::start(&mut command);
-    while !process.next_stderr_line().contains("started gRPC proxy") {}
+    let process = EtcdProcess::spawn(command);
+    process.wait_for_log("started gRPC proxy");
     ProxyProcess { process, address }
 }
 
@@ -422,8 +421,8 @@ async fn grpc_proxy_keeps_member_connection_during_client_flood() {
         assert_eq!(response.ttl, 600);
     }
 
-    process.signal(Signal::TERM);
-    let (_, log) = process.wait_for_exit();
+    process.stop();
+    let log = process.log();
     assert!(!log.contains("lost the connection to a member"), "{log}");
 }
 
@@ -458,8 +457,8 @@ async fn grpc_proxy_keeps_connection_to_paused_member_when_calls_time_out() {
         "k",
     )
     .await;
-    process.signal(Signal::TERM);
-    let (_, log) = process.wait_for_exit();
+    process.stop();
+    let log = process.log();
     assert!(!log.contains("lost the connection to a member"), "{log}");
 }
 
@@ -743,17 +742,17 @@ async fn grpc_proxy_registers_in_member_list_until_shutdown() {
     };
     wait_for_urls(&expected_urls).await;
 
-    second_proxy.process.signal(Signal::TERM);
+    second_proxy.process.stop();
     // A proxy waits only one second for its lease to be revoked, and otherwise logs a warning.
-    let (_, log) = second_proxy.process.wait_for_exit();
+    let log = second_proxy.process.log();
     if mainstay_testing::is_soak() || !log.contains("stays listed") {
         wait_for_urls(std::slice::from_ref(&first_proxy.address)).await;
     }
 
     // Once the member is gone, the proxy cannot revoke its lease, and must log the error.
     drop((client, member));
-    first_proxy.process.signal(Signal::TERM);
-    let (_, log) = first_proxy.process.wait_for_exit();
+    first_proxy.process.stop();
+    let log = first_proxy.process.log();
     let warning = log.lines().find(|line| line.contains("stays listed"));
     assert!(warning.is_some_and(|line| line.contains(r#""error":"#)), "{log}");
 }

@@ -241,10 +241,10 @@ fn invalid_auth_token_options_fail_startup_like_upstream() {
         for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
             let data_dir = directory.path().join(format!("{index}-{kind:?}"));
             let spec = LaunchSpec::new(kind, &data_dir).flag(&format!("--auth-token={options}"));
-            let Some(mut command) = spec.command() else { return };
-            let output = command.output().expect("etcd starts");
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            assert!(!output.status.success(), "{kind:?} {options}");
+            let Some(process) = spec.spawn() else { return };
+            let status = process.wait_for_exit();
+            let stderr = process.log();
+            assert!(!status.success(), "{kind:?} {options}");
             assert!(stderr.contains(expected_error), "{kind:?} {options}: {stderr}");
 
             // The error must not leak the key, and Mainstay must fail before it writes any data.

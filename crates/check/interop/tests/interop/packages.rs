@@ -7,10 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use mainstay_interop::{
-    InteractiveProcess, TestDirectory, free_ports, mainstay_binary, unshare_command,
-};
-use mainstay_testing::{MemberPorts, find_tool, until};
+use mainstay_interop::{TestDirectory, free_ports, mainstay_binary, unshare_command};
+use mainstay_testing::{EtcdProcess, MemberPorts, find_tool};
 
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
@@ -194,7 +192,7 @@ fn container_image_matches_deploy_manifests_and_serves_requests() {
     etcd.arg(format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"));
     etcd.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer_port}"));
     etcd.arg(format!("--initial-cluster=default=http://127.0.0.1:{peer_port}"));
-    let _etcd = InteractiveProcess::start(&mut etcd);
+    let member = EtcdProcess::spawn(etcd);
 
     // This uses the image's own `/etc/hosts` to resolve the name, and its shell to find etcdctl.
     let put_command = format!("etcdctl --endpoints=http://etcd.test:{client_port} put a b");
@@ -207,7 +205,7 @@ fn container_image_matches_deploy_manifests_and_serves_requests() {
             .status
             .success()
     };
-    until("the image's etcd accepts a put", try_put);
+    member.wait_until("the image's etcd accepts a put", try_put);
 
     // `kubectl cp` needs tar. Each link in `/bin` must be an applet that this BusyBox has.
     let script = "for name in /bin/*; do name=${name##*/}; \

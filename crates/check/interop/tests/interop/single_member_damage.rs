@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mainstay_env_os::OsDisk;
 use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary};
-use mainstay_testing::{TIMEOUT, http, until_some};
+use mainstay_testing::{EtcdProcess, EtcdWaitError, TIMEOUT, http};
 use mainstay_wal::{Wal, WalOptions, WalRecordContent};
 use serde_json::{Value, json};
 
@@ -197,20 +197,14 @@ fn check_recovery_outcome(spec: &LaunchSpec, expected: RecoveryOutcome) -> usize
 }
 
 fn assert_startup_fails(spec: &LaunchSpec) {
-    let mut command = spec.command().expect("Mainstay is built");
-    let mut child = command.stderr(std::process::Stdio::null()).spawn().expect("etcd runs");
+    let process = EtcdProcess::spawn(spec.command().expect("Mainstay is built"));
     let client = http::TestHttpClient::tcp(&format!("127.0.0.1:{}", spec.ports.client), TIMEOUT);
-    let has_exited = until_some("an exit or a healthy member", || {
-        if child.try_wait().expect("the child can be waited for").is_some() {
-            return Some(true);
-        }
-        let health = client.request("GET", "/health", &[], b"").ok()?;
-        (health.status == 200).then_some(false)
+    let result = process.try_wait_for(TIMEOUT, || {
+        client.request("GET", "/health", &[], b"").ok().filter(|health| health.status == 200)
     });
 
-    let _ = child.kill();
-    let status = child.wait().expect("the child can be waited for");
-    assert!(has_exited && !status.success(), "the member has started");
+    let has_failed = matches!(result, Err(EtcdWaitError::Exited(status)) if !status.success());
+    assert!(has_failed, "startup did not fail: {result:?}\n{}", process.log());
 }
 
 fn key(number: usize) -> String {

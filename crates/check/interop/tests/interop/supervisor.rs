@@ -4,18 +4,17 @@
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 
 use mainstay_interop::{
     TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
 };
-use mainstay_testing::{MemberPorts, until, until_some};
-use rustix::process::{Pid, Signal, kill_process_group};
+use mainstay_testing::{EtcdProcess, MemberPorts, until, until_some};
 
 use crate::long_timeouts;
 
 struct SupervisedHosts {
-    processes: [Option<Child>; 3],
+    processes: [Option<EtcdProcess>; 3],
     client_port: u16,
     peer_port: u16,
     supervisor_flags: Vec<String>,
@@ -75,17 +74,15 @@ impl SupervisedHosts {
             .args(["--initial-cluster", &initial_cluster.join(","), "--bcrypt-cost=4"])
             .args(&self.member_flags);
 
-        let log = fs::File::create(self.data_dir(host).with_extension("log"))
-            .expect("the file is writable");
-        self.processes[host] =
-            Some(command.stderr(log).process_group(0).spawn().expect("the process starts"));
+        // With its own process group, the supervisor is killed together with its member.
+        command.process_group(0);
+        let log_path = self.data_dir(host).with_extension("log");
+        self.processes[host] = Some(EtcdProcess::spawn_with_log_file(command, &log_path));
     }
 
     fn kill(&mut self, host: usize) {
-        if let Some(mut child) = self.processes[host].take() {
-            // The process group is empty if the supervisor has already exited.
-            let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
-            child.wait().expect("the child can be waited for");
+        if let Some(process) = self.processes[host].take() {
+            process.kill();
             let peer_address = self.peer_url(host).replace("http://", "");
             until("the member is gone", || std::net::TcpStream::connect(&peer_address).is_err());
         }
@@ -111,20 +108,15 @@ impl SupervisedHosts {
         fs::rename(data_dir_copy, self.data_dir(host)).expect("the copy exists");
     }
 
-    fn wait_for_exit_code(&mut self, host: usize) -> Option<i32> {
-        let child = self.processes[host].as_mut().expect("the host was started");
-        until_some("the host exits", || child.try_wait().expect("the child can be waited for"))
-            .code()
+    fn process(&self, host: usize) -> &EtcdProcess {
+        self.processes[host].as_ref().expect("the host was started")
     }
 
     /// Waits until `host` logs `message`, and returns the rest of that line.
     fn wait_for_log(&self, host: usize, message: &str) -> String {
-        until_some(message, || {
-            let log = fs::read_to_string(self.data_dir(host).with_extension("log")).ok()?;
-            let (_, log_tail) = log.split_once(message)?;
-            let (rest_of_line, _) = log_tail.split_once('\n')?;
-            Some(rest_of_line.to_owned())
-        })
+        let line = self.process(host).wait_for_log(message);
+        let (_, rest_of_line) = line.split_once(message).expect("the line contains the message");
+        rest_of_line.to_owned()
     }
 
     /// Retries an etcdctl command as root until it succeeds, and returns its output.
@@ -344,7 +336,7 @@ fn supervisor_replaces_member_only_if_its_data_is_damaged_or_outdated() {
     let db = fs::File::open(hosts.data_dir(1).join("member/snap/db")).unwrap();
     db.lock().unwrap();
     hosts.start(1);
-    assert_eq!(hosts.wait_for_exit_code(1), Some(1));
+    assert_eq!(hosts.process(1).wait_for_exit().code(), Some(1));
     db.unlock().unwrap();
     hosts.start(1);
     hosts.run_etcdctl(1, "put later write");

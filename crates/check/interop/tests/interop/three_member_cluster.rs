@@ -1,15 +1,14 @@
 //! A three-member cluster of upstream etcd or Mainstay, and helpers to run etcdctl against it.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use mainstay_interop::{
     EtcdKind, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
 };
-use mainstay_testing::{MemberPorts, TIMEOUT};
+use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, TIMEOUT};
 
 use crate::long_timeouts;
 
@@ -24,9 +23,10 @@ pub(crate) fn free_cluster_ports() -> ClusterPorts {
 /// A running three-member cluster, which is killed on drop.
 pub(crate) struct ThreeMemberCluster {
     kind: EtcdKind,
-    directory: TestDirectory,
     ports: ClusterPorts,
-    members: BTreeMap<usize, Child>,
+    members: BTreeMap<usize, EtcdProcess>,
+    /// Declared last, so that the processes are killed before their data is removed.
+    directory: TestDirectory,
 }
 
 impl ThreeMemberCluster {
@@ -42,7 +42,7 @@ impl ThreeMemberCluster {
             cluster.spawn(member, &[&cluster_flag])?;
         }
         for member in 0..3 {
-            cluster.wait_healthy(member);
+            cluster.members[&member].wait_healthy(&cluster.endpoint(member));
         }
         Some(cluster)
     }
@@ -53,44 +53,29 @@ impl ThreeMemberCluster {
             EtcdKind::Mainstay => mainstay_binary("etcd"),
             EtcdKind::Upstream => find_upstream_binary(UpstreamBinary::Etcd)?,
         };
-        let dir = self.directory.path().join(format!("m{}.etcd", member + 1));
-        let log = File::create(dir.with_extension("log")).expect("the file is writable");
-        let client_url = self.client_url(member);
-        let peer_url = self.peer_url(member);
+        let name = format!("m{}", member + 1);
+        let data_dir = self.directory.path().join(format!("{name}.etcd"));
 
-        let child = Command::new(binary)
+        let mut command = Command::new(binary);
+        command
             .envs(mainstay_testing::go_env_vars())
-            .arg(format!("--name=m{}", member + 1))
-            .arg(format!("--data-dir={}", dir.display()))
-            .arg(format!("--listen-client-urls={client_url}"))
-            .arg(format!("--advertise-client-urls={client_url}"))
-            .arg(format!("--listen-peer-urls={peer_url}"))
-            .arg(format!("--initial-advertise-peer-urls={peer_url}"))
+            .args(MemberFlags::loopback(&name, &data_dir, self.ports[member]).to_args())
             // Tests rely on a stable leader, even if the test machine stalls.
             .arg(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG)
-            .args(flags)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("etcd starts");
-        self.members.insert(member, child);
+            .args(flags);
+        let process = EtcdProcess::spawn_with_log_file(command, &data_dir.with_extension("log"));
+        self.members.insert(member, process);
         Some(())
     }
 
     /// Kills member `member`, if it is running.
     pub(crate) fn kill(&mut self, member: usize) {
-        if let Some(mut child) = self.members.remove(&member) {
-            // The process may have exited already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.members.remove(&member);
     }
 
     /// Waits until member `member` exits on its own, and returns its exit status.
     pub(crate) fn wait_for_exit(&mut self, member: usize) -> ExitStatus {
-        let mut child = self.members.remove(&member).expect("the member was started");
-        eventually("the member exits", || child.try_wait().expect("the child can be waited for"))
+        self.members.remove(&member).expect("the member was started").wait_for_exit()
     }
 
     /// Returns the client address of member `member` as `host:port`.
@@ -103,31 +88,9 @@ impl ThreeMemberCluster {
         (0..3).map(|member| self.endpoint(member)).collect::<Vec<_>>().join(",")
     }
 
-    fn client_url(&self, member: usize) -> String {
-        format!("http://{}", self.endpoint(member))
-    }
-
     /// Returns the peer URL of member `member`.
     pub(crate) fn peer_url(&self, member: usize) -> String {
         format!("http://127.0.0.1:{}", self.ports[member].peer)
-    }
-
-    fn wait_healthy(&self, member: usize) {
-        let etcdctl = mainstay_binary("etcdctl");
-        let endpoint = self.endpoint(member);
-        eventually(&format!("member {} is healthy", member + 1), || {
-            let line = format!("endpoint health --endpoints={endpoint} --command-timeout=1s");
-            (run_etcdctl_line(&etcdctl, &line).code == Some(0)).then_some(())
-        });
-    }
-}
-
-impl Drop for ThreeMemberCluster {
-    fn drop(&mut self) {
-        let members: Vec<usize> = self.members.keys().copied().collect();
-        for member in members {
-            self.kill(member);
-        }
     }
 }
 

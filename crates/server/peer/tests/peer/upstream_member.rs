@@ -1,8 +1,8 @@
 //! Tests against an upstream etcd 3.5 member, whose binary is set in `MAINSTAY_ETCD_3516`. The
 //! Mainstay side is a stub follower that stores no log entries.
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -10,29 +10,29 @@ use std::time::Instant;
 use mainstay_member_runtime::{PeerCall, PeerCallError, PeerCallResponse, Transport as _};
 use mainstay_membership::{Member, cluster_id, member_id};
 use mainstay_raft::{Message, MessageKind};
-use mainstay_testing::{TIMEOUT, UpstreamBinary, find_upstream_binary, http, until};
+use mainstay_testing::{
+    EtcdProcess, MemberFlags, TIMEOUT, TestDirectory, UpstreamBinary, find_upstream_binary, http,
+    until,
+};
 use mainstay_tls::{ClientTls, TlsSettings};
 use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 
 use crate::support::{FakeMember, TestListener, TestNode, wait_until};
 use crate::tls::CertificateAuthority;
 
-/// An upstream etcd process. Dropping it kills the process and removes its directory.
+/// An upstream etcd process. It is killed on drop, and prints its log if the test has failed.
 struct UpstreamMember {
-    child: Child,
-    dir: PathBuf,
+    process: EtcdProcess,
     client_address: String,
     peer: Member,
+    _directory: TestDirectory,
 }
 
 impl Drop for UpstreamMember {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("{}", self.read_log());
+            eprintln!("{}", self.process.log());
         }
-        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
@@ -50,12 +50,11 @@ impl UpstreamMember {
         mainstay_url: &str,
         tls: Option<&TlsSettings>,
     ) -> UpstreamMember {
-        let dir = mainstay_testing::temp_path(name);
-        std::fs::create_dir_all(&dir).expect("create the directory");
+        let directory = TestDirectory::new(name);
+        let data_dir = directory.path().join("data");
         let scheme = if tls.is_some() { "https" } else { "http" };
         let client_address = free_address();
         let peer_url = format!("{scheme}://{}", free_address());
-        let log = std::fs::File::create(dir.join("log")).expect("create the log file");
         let client_url = format!("http://{client_address}");
 
         let mut command = Command::new(binary);
@@ -66,35 +65,25 @@ impl UpstreamMember {
             command.args(["--peer-cert-allowed-cn", "member"]);
         }
 
-        let child = command
-            .args(["--name", "go", "--data-dir"])
-            .arg(dir.join("data"))
-            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
-            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
+        command
+            .args(MemberFlags::new("go", &data_dir, &client_url, &peer_url).to_args())
             .args(["--initial-cluster", &format!("go={peer_url},ours={mainstay_url}")])
             .args(["--initial-cluster-token", name, "--heartbeat-interval", "50"])
             .args(["--election-timeout", "500", "--snapshot-count", "10"])
-            .args(["--experimental-snapshot-catchup-entries", "5"])
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("etcd starts");
+            .args(["--experimental-snapshot-catchup-entries", "5"]);
+        let process = EtcdProcess::spawn_with_log_file(command, &directory.path().join("log"));
 
         let urls = vec![peer_url];
         let peer =
             Member { id: member_id(&urls, name, None), peer_urls: urls, ..Member::default() };
-        UpstreamMember { child, dir, client_address, peer }
-    }
-
-    fn read_log(&self) -> String {
-        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
+        UpstreamMember { process, client_address, peer, _directory: directory }
     }
 
     /// Waits for a log line that contains all of `substrings`.
     #[track_caller]
     fn wait_for_log(&self, substrings: &[&str]) {
-        wait_until(|| {
-            self.read_log().lines().any(|line| substrings.iter().all(|part| line.contains(part)))
+        self.process.wait_until(&format!("{substrings:?} in the log"), || {
+            self.process.log().lines().any(|line| substrings.iter().all(|part| line.contains(part)))
         });
     }
 
@@ -247,7 +236,7 @@ fn upstream_leader_sends_entries_and_snapshot_to_mainstay_follower() {
 
     // A late vote makes the upstream member campaign again, so the term may be above 2.
     respond_to_leader_until(&node, &mut follower, |follower| {
-        upstream.read_log().contains(&format!("became leader at term {}\"", follower.term.0))
+        upstream.process.log().contains(&format!("became leader at term {}\"", follower.term.0))
     });
     upstream.wait_for_log(&["raft.node", "elected leader"]);
 

@@ -372,7 +372,7 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
     // The flags make etcd commit after every change, so that the bug can affect only the newest
     // row.
     let flags = ["--bcrypt-cost", "4", "--unsafe-no-fsync", "--backend-batch-limit", "1"];
-    let mut etcd = UpstreamEtcd::start_with_flags(&binary, "auth", &flags);
+    let etcd = UpstreamEtcd::start_with_flags(&binary, "auth", &flags);
     let mut workload = AuthWorkload {
         etcd: &etcd,
         rng: RequestGenerator::new(seed),
@@ -383,7 +383,7 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
     workload.run_all_phases();
     let expected_responses = workload.expected_responses;
     etcd.stop();
-    let disk = copy_to_sim_disk(&etcd.dir);
+    let disk = copy_to_sim_disk(etcd.dir.path());
     drop(etcd);
 
     // Later 3.5 releases reject some requests before proposing them.

@@ -134,11 +134,11 @@ fn replaying_etcd_3_5_log_reproduces_rows_for_every_entry_type() {
     let Some(binary) = find_binary("MAINSTAY_ETCD_3516") else { return };
     let seed = seed_from_env();
     let flags = ["--unsafe-no-fsync", "--snapshot-count", "300"];
-    let mut etcd = UpstreamEtcd::start_with_flags(&binary, "rows", &flags);
+    let etcd = UpstreamEtcd::start_with_flags(&binary, "rows", &flags);
     send_random_kv_requests(&etcd, seed + 1);
     send_admin_requests(&etcd, &mut RequestGenerator::new(seed));
     etcd.stop();
-    let disk = copy_to_sim_disk(&etcd.dir);
+    let disk = copy_to_sim_disk(etcd.dir.path());
     drop(etcd);
 
     let mut conf_change_count = 0;

@@ -13,8 +13,8 @@ mod gateway;
 mod generate;
 mod rows;
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
 use gateway::{GatewayJson, post, strip_server_fields};
@@ -28,28 +28,18 @@ use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Entry, EntryKind};
-use mainstay_testing::{report_missing, until};
+use mainstay_testing::{EtcdProcess, MemberFlags, TestDirectory, report_missing};
 use mainstay_wal::SnapshotRecord;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 /// The number of requests in one run.
 const REQUEST_COUNT: usize = 1200;
 
-/// A single-member upstream etcd cluster, which is killed and deleted on drop.
+/// A single-member upstream etcd cluster, which is killed on drop.
 struct UpstreamEtcd {
-    child: Child,
-    dir: PathBuf,
+    process: EtcdProcess,
+    dir: TestDirectory,
     port: u16,
-}
-
-impl Drop for UpstreamEtcd {
-    fn drop(&mut self) {
-        // Errors are ignored: the process may have exited, and the directory is temporary.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
 }
 
 impl UpstreamEtcd {
@@ -59,34 +49,22 @@ impl UpstreamEtcd {
 
     /// Starts etcd. `name` distinguishes the data directories of different tests.
     fn start_with_flags(binary: &str, name: &str, extra_flags: &[&str]) -> UpstreamEtcd {
-        let mainstay_testing::MemberPorts { client: port, peer: peer_port } =
-            mainstay_testing::free_ports();
-        let dir = mainstay_testing::temp_path(name);
-        let client_url = format!("http://127.0.0.1:{port}");
-        let peer_url = format!("http://127.0.0.1:{peer_port}");
+        let ports = mainstay_testing::free_ports();
+        let dir = TestDirectory::new(name);
+        let mut command = Command::new(binary);
+        command
+            .args(MemberFlags::loopback("n1", dir.path(), ports).to_single_member_args())
+            .arg("--log-level=error")
+            .args(extra_flags);
 
-        let child = Command::new(binary)
-            .args(["--name", "n1", "--log-level", "error"])
-            .arg("--data-dir")
-            .arg(&dir)
-            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
-            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
-            .args(["--initial-cluster", &format!("n1={peer_url}")])
-            .args(extra_flags)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the binary in MAINSTAY_ETCD_3516 starts");
-
-        let etcd = UpstreamEtcd { child, dir, port };
-        until("etcd is ready", || etcd.is_ready());
+        let etcd = UpstreamEtcd { process: EtcdProcess::spawn(command), dir, port: ports.client };
+        etcd.process.wait_until("etcd is ready", || etcd.is_ready());
         etcd
     }
 
     /// Stops etcd gracefully, so that its database file contains the whole log.
-    fn stop(&mut self) {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        self.child.wait().unwrap();
+    fn stop(&self) {
+        self.process.stop();
     }
 
     /// Returns whether the member is the leader and has published its attributes.
@@ -358,7 +336,7 @@ fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
     let etcd = UpstreamEtcd::start(&binary, seed);
     let expected_responses = send_random_kv_requests(&etcd, seed);
     let UpstreamHash { hash, compact_revision } = fetch_upstream_hash(&etcdctl, &etcd);
-    let disk = copy_to_sim_disk(&etcd.dir);
+    let disk = copy_to_sim_disk(etcd.dir.path());
     drop(etcd);
 
     let wal_dir = Path::new("/wal");

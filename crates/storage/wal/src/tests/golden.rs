@@ -6,12 +6,14 @@
 //! each record, as decoded by an independent tool.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use bytes::Bytes;
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::{Message, etcdserverpb};
-use mainstay_testing::{UpstreamBinary, find_upstream_binary};
+use mainstay_testing::{
+    EtcdProcess, MemberFlags, TestDirectory, UpstreamBinary, find_upstream_binary,
+};
 use mainstay_types::{Index, MemberId, Term};
 
 use super::support::{create_wal, open_wal, segment_size_options, wal_dir};
@@ -148,64 +150,37 @@ fn upstream_snap_file_round_trips_byte_for_byte() {
 struct UpstreamMember {
     binary: PathBuf,
     data_dir: PathBuf,
-    client_port: u16,
-    peer_port: u16,
-    process: Option<Child>,
+    endpoint: String,
+    process: EtcdProcess,
+    _directory: TestDirectory,
 }
 
 impl UpstreamMember {
-    /// Prints a notice and returns `None` if the upstream binary is not available.
-    fn new(test_name: &str) -> Option<UpstreamMember> {
+    /// Starts a member and waits until it is healthy. Returns `None` if upstream etcd is missing.
+    fn start(test_name: &str) -> Option<UpstreamMember> {
         let binary = find_upstream_binary(UpstreamBinary::Etcd)?;
-        let data_dir = mainstay_testing::temp_path(test_name);
-        let mainstay_testing::MemberPorts { client: client_port, peer: peer_port } =
-            mainstay_testing::free_ports();
-        Some(UpstreamMember { binary, data_dir, client_port, peer_port, process: None })
-    }
+        let directory = TestDirectory::new(test_name);
+        let data_dir = directory.path().join("data");
+        let ports = mainstay_testing::free_ports();
+        let endpoint = format!("127.0.0.1:{}", ports.client);
 
-    /// Starts the process and waits until it is healthy.
-    fn start(&mut self) {
-        let client_url = format!("http://127.0.0.1:{}", self.client_port);
-        let peer_url = format!("http://127.0.0.1:{}", self.peer_port);
-        let child = Command::new(&self.binary)
-            .args(["--name", "golden", "--snapshot-count", "10", "--data-dir"])
-            .arg(&self.data_dir)
-            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
-            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
-            .args(["--initial-cluster", &format!("golden={peer_url}")])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let pid = child.id();
-        self.process = Some(child);
-
-        for attempt in 0.. {
-            let exit_status = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(exit_status.is_none(), "etcd {pid} exited: {exit_status:?}");
-            assert!(attempt < 200, "etcd did not become healthy");
-            // No sleep is needed, because a failing attempt blocks until its timeout.
-            if self.run_etcdctl(&["--command-timeout=1s", "endpoint", "health"]).is_some() {
-                break;
-            }
-        }
+        let mut command = Command::new(&binary);
+        command
+            .args(MemberFlags::loopback("golden", &data_dir, ports).to_single_member_args())
+            .arg("--snapshot-count=10");
+        let process = EtcdProcess::spawn_with_log_file(command, &directory.path().join("log"));
+        process.wait_healthy(&endpoint);
+        Some(UpstreamMember { binary, data_dir, endpoint, process, _directory: directory })
     }
 
     /// Runs upstream's etcdctl against this member. Returns its output if it succeeds.
     fn run_etcdctl(&self, args: &[&str]) -> Option<String> {
         let output = Command::new(self.binary.with_file_name("etcdctl"))
-            .arg(format!("--endpoints=http://127.0.0.1:{}", self.client_port))
+            .arg(format!("--endpoints=http://{}", self.endpoint))
             .args(args)
             .output()
             .unwrap();
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
-    }
-
-    fn kill(&mut self) {
-        if let Some(mut child) = self.process.take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
-        }
     }
 
     /// Copies the log to a simulated disk, without the segments' trailing zeros.
@@ -219,13 +194,6 @@ impl UpstreamMember {
             disk.install(wal_dir().join(file.file_name()), &bytes);
         }
         disk
-    }
-}
-
-impl Drop for UpstreamMember {
-    fn drop(&mut self) {
-        self.kill();
-        let _ = std::fs::remove_dir_all(&self.data_dir);
     }
 }
 
@@ -260,12 +228,11 @@ fn copy_record(target_disk: &SimDisk, wal: &mut Option<Wal>, content: WalRecordC
 
 #[test]
 fn upstream_restarts_from_log_rewritten_by_mainstay() {
-    let Some(mut etcd) = UpstreamMember::new("turns") else { return };
-    etcd.start();
+    let Some(mut etcd) = UpstreamMember::start("turns") else { return };
     for key in 0..25 {
         etcd.run_etcdctl(&["put", &format!("key{key}"), &"v".repeat(key * 20)]).unwrap();
     }
-    etcd.kill();
+    etcd.process.kill();
 
     // Mainstay decodes upstream's log and encodes it identically.
     let upstream_disk = etcd.copy_log();
@@ -300,13 +267,14 @@ fn upstream_restarts_from_log_rewritten_by_mainstay() {
             .unwrap();
     }
 
-    etcd.start();
+    etcd.process.restart().unwrap();
+    etcd.process.wait_healthy(&etcd.endpoint);
     assert_eq!(
         etcd.run_etcdctl(&["get", "--print-value-only", "key24"]).unwrap().trim(),
         "v".repeat(480)
     );
     etcd.run_etcdctl(&["put", "after", "us"]).unwrap();
-    etcd.kill();
+    etcd.process.kill();
 
     // Upstream may have purged the oldest of the many small segments, so start at the oldest
     // snapshot from which the log is still readable.

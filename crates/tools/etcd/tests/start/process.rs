@@ -1,14 +1,12 @@
 //! Helpers that run a process under test and collect its log lines and exit status.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Condvar, Mutex};
-use std::time::Instant;
+use std::process::{Command, ExitStatus, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use mainstay_testing::EtcdProcess;
+use mainstay_testing::signal::{self, Signal};
 use serde_json::Value as Json;
 
 pub(crate) use mainstay_testing::TIMEOUT;
@@ -75,26 +73,15 @@ pub(crate) fn is_slowness_warning(line: &str) -> bool {
     line.contains("slow fdatasync") || line.contains("took too long")
 }
 
-#[derive(Default)]
-struct CapturedOutput {
-    lines: Vec<String>,
-    /// Whether the stream has been closed, so that no more lines will follow.
-    is_closed: bool,
-}
-
-/// A child process whose output is collected in the background. It is killed on drop.
+/// An [`EtcdProcess`] with helpers that parse its JSON log.
 pub(crate) struct Process {
-    child: Child,
-    output: Arc<(Mutex<CapturedOutput>, Condvar)>,
+    etcd: EtcdProcess,
 }
 
 impl Process {
     /// Starts `command` and collects what it writes to standard error.
-    pub(crate) fn start(mut command: Command) -> Process {
-        command.stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        let stream = child.stderr.take().expect("stderr is piped");
-        Process { child, output: spawn_output_reader(stream) }
+    pub(crate) fn start(command: Command) -> Process {
+        Process { etcd: EtcdProcess::spawn(command) }
     }
 
     /// Starts `command` with a terminal as its standard output and error.
@@ -111,36 +98,21 @@ impl Process {
         let open_terminal =
             || File::options().read(true).write(true).open(pty_path).expect("the terminal opens");
         command.stdout(open_terminal()).stderr(open_terminal());
-        let child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        // `command` still holds descriptors for the child's side of the terminal. Close them, or
-        // the reader would never notice that the child has exited.
-        drop(command);
-        Process { child, output: spawn_output_reader(File::from(pty_master)) }
+        Process { etcd: EtcdProcess::spawn_with_log_stream(command, File::from(pty_master)) }
     }
 
-    /// Waits until `find` returns a value for the output so far. Panics if the output closes or
+    fn log_lines(&self) -> Vec<String> {
+        self.etcd.log().lines().map(str::to_owned).collect()
+    }
+
+    /// Waits until `find` returns a value for the output so far. Panics if the process exits or
     /// the wait times out.
     pub(crate) fn wait_for<T>(
         &self,
         description: &str,
         find: impl Fn(&[String]) -> Option<T>,
     ) -> T {
-        let (output, output_changed) = &*self.output;
-        let deadline = Instant::now() + TIMEOUT;
-        let mut output = output.lock().expect("the lock is not poisoned");
-        loop {
-            if let Some(value) = find(&output.lines) {
-                return value;
-            }
-
-            let remaining_time = deadline.saturating_duration_since(Instant::now());
-            let lines = output.lines.join("\n");
-            assert!(!output.is_closed && !remaining_time.is_zero(), "no {description} in\n{lines}");
-            output = output_changed
-                .wait_timeout(output, remaining_time)
-                .expect("the lock is not poisoned")
-                .0;
-        }
+        self.etcd.wait_for(description, || find(&self.log_lines()))
     }
 
     /// Waits for a log line with `substring` in its message.
@@ -167,40 +139,22 @@ impl Process {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let pid = Pid::from_child(&self.child);
-        kill_process(pid, signal).expect("the child process exists");
+        self.etcd.signal(signal);
     }
 
     /// Signals this process's only child. This is needed under `unshare`, which forwards its
     /// child's exit code but not signals.
     pub(crate) fn signal_only_child(&self, signal: Signal) {
-        let children_path = format!("/proc/{0}/task/{0}/children", self.child.id());
+        let children_path = format!("/proc/{0}/task/{0}/children", self.etcd.pid());
         let children = std::fs::read_to_string(children_path).expect("/proc lists the children");
-        let raw_pid = children.trim().parse().expect("there is exactly one child");
-        let pid = Pid::from_raw(raw_pid).expect("the PID is valid");
-        kill_process(pid, signal).expect("the child is running");
+        let pid = children.trim().parse().expect("there is exactly one child");
+        assert!(signal::send(pid, signal), "the child has exited");
     }
 
     /// Waits for the process to exit, and returns its exit status and output.
-    pub(crate) fn wait_for_exit(mut self) -> (ExitStatus, Vec<String>) {
-        let deadline = Instant::now() + TIMEOUT;
-        let (output, output_changed) = &*self.output;
-        let mut output = output.lock().expect("the lock is not poisoned");
-        while !output.is_closed {
-            let remaining_time = deadline.saturating_duration_since(Instant::now());
-            assert!(
-                !remaining_time.is_zero(),
-                "the process did not exit; output:\n{}",
-                output.lines.join("\n")
-            );
-            output = output_changed
-                .wait_timeout(output, remaining_time)
-                .expect("the lock is not poisoned")
-                .0;
-        }
-
-        let status = self.child.wait().expect("the child process exists");
-        (status, output.lines.clone())
+    pub(crate) fn wait_for_exit(self) -> (ExitStatus, Vec<String>) {
+        let status = self.etcd.wait_for_exit();
+        (status, self.log_lines())
     }
 
     /// Sends SIGTERM, asserts that it terminated the process, and returns the output.
@@ -210,33 +164,6 @@ impl Process {
         assert_eq!(status.signal(), Some(15), "{status}: {lines:#?}");
         lines
     }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The child may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn spawn_output_reader(
-    stream: impl Read + Send + 'static,
-) -> Arc<(Mutex<CapturedOutput>, Condvar)> {
-    let output = Arc::new((Mutex::new(CapturedOutput::default()), Condvar::new()));
-    let shared_output = Arc::clone(&output);
-    std::thread::spawn(move || {
-        let (output, output_changed) = &*shared_output;
-        // Once its last writer has closed, a terminal returns an error instead of EOF.
-        for line in BufReader::new(stream).lines().map_while(Result::ok) {
-            output.lock().expect("the lock is not poisoned").lines.push(line);
-            output_changed.notify_all();
-        }
-
-        output.lock().expect("the lock is not poisoned").is_closed = true;
-        output_changed.notify_all();
-    });
-    output
 }
 
 /// Returns the first JSON log line whose message contains `substring`.
@@ -257,9 +184,9 @@ pub(crate) struct ProcessOutput {
 
 /// Runs a command that is expected to exit on its own.
 pub(crate) fn run_to_exit(mut command: Command) -> ProcessOutput {
-    command.stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut process = Process::start(command);
-    let stdout_pipe = process.child.stdout.take().expect("stdout is piped");
+    let (stdout_pipe, stdout_writer) = std::io::pipe().expect("the pipe is created");
+    command.stdout(stdout_writer);
+    let process = Process::start(command);
     let reader = std::thread::spawn(move || std::io::read_to_string(stdout_pipe));
 
     let (status, lines) = process.wait_for_exit();

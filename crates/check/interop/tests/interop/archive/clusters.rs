@@ -261,7 +261,8 @@ fn member_without_archive_keys_does_not_start_unencrypted_timeline() {
 
     cluster.nodes[0].kill();
     let mut command = cluster.nodes[0].command(&[]).unwrap();
-    let keyless_member = InteractiveProcess::start(command.arg("--archive-keys="));
-    wait_until_logged(&keyless_member, "failed to write the archive");
+    command.arg("--archive-keys=");
+    let keyless_member = EtcdProcess::spawn(command);
+    keyless_member.wait_for_log("failed to write the archive");
     assert_eq!(fixture.list_timelines().len(), 1);
 }

@@ -26,7 +26,7 @@ use mainstay_interop::{
     EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, long_timeouts,
     mainstay_binary,
 };
-use mainstay_testing::{TIMEOUT, http, until};
+use mainstay_testing::{EtcdProcess, TIMEOUT, http, until};
 use serde_json::Value;
 
 const KEYS_YAML: &str = "providers:\n- aesgcm:\n    keys:\n    - {name: one, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}\n";
@@ -109,10 +109,6 @@ fn wait_until_restorable(member: &StandaloneMember) {
         put_sized_value(&member.endpoint(), "tick", 3);
         scrape_metric(member, RESTORABLE_TIME_METRIC) > now_secs
     });
-}
-
-fn wait_until_logged(process: &InteractiveProcess, message: &str) {
-    while !process.next_stderr_line().contains(message) {}
 }
 
 /// Returns all files below a directory, sorted.

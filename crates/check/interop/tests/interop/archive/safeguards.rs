@@ -24,15 +24,14 @@ fn panic_in_optional_component_is_logged_and_component_retries() {
         .flag("--distributed-tracing-sampling-rate=1000000")
         .flag("--distributed-tracing-address=127.0.0.1:1")
         .flag("--prefix-quota=k=1GB");
-    let process =
-        InteractiveProcess::start(spec.command().unwrap().env("MAINSTAY_PANICS", &panics_dir));
-    let mut pending_messages: Vec<String> =
-        components.map(|component| format!("in component {component},")).into();
-    pending_messages.push("ready to serve client requests".to_owned());
-    while !pending_messages.is_empty() {
-        let line = process.next_stderr_line();
-        pending_messages.retain(|message| !line.contains(message));
+    let mut command = spec.command().unwrap();
+    command.env("MAINSTAY_PANICS", &panics_dir);
+    let process = EtcdProcess::spawn(command);
+    for component in components {
+        process.wait_for_log(&format!("in component {component},"));
     }
+    process.wait_for_log("ready to serve client requests");
+    let startup_line_count = process.log().lines().count();
 
     // The member serves clients while the components fail.
     let endpoint = &format!("127.0.0.1:{}", spec.ports.client);
@@ -53,8 +52,10 @@ fn panic_in_optional_component_is_logged_and_component_retries() {
     run_etcdctl(endpoint, "du");
     run_etcdctl(endpoint, "put key value");
     let is_export_attempt =
-        |line: String| line.contains("export traces") && !line.contains("internal error");
-    while !is_export_attempt(process.next_stderr_line()) {}
+        |line: &str| line.contains("export traces") && !line.contains("internal error");
+    process.wait_until("an attempt to export traces", || {
+        process.log().lines().skip(startup_line_count).any(is_export_attempt)
+    });
 }
 
 #[test]
@@ -74,11 +75,8 @@ fn panic_in_object_store_or_kms_call_does_not_stop_member() {
         // object_store panics on a header with a newline in it.
         command.envs([("AWS_ACCESS_KEY_ID", "a\nb"), ("AWS_SECRET_ACCESS_KEY", "c")]);
 
-        let process = InteractiveProcess::start(&mut command);
-        assert!(
-            process.wait_for_log(&format!("internal error in component {component},")),
-            "{component}"
-        );
+        let process = EtcdProcess::spawn(command);
+        process.wait_for_log(&format!("internal error in component {component},"));
         until("a put", || {
             try_etcdctl(&format!("127.0.0.1:{}", spec.ports.client), "put key value").is_ok()
         });
@@ -95,8 +93,8 @@ fn archive_is_not_restorable_if_missing_or_inside_data_dir() {
 
     // The member reports a missing archive instead of creating a new one.
     fs::rename(fixture.path("store"), fixture.path("unmounted")).unwrap();
-    let process = InteractiveProcess::start(&mut spec.command().unwrap());
-    assert!(process.wait_for_log("has disappeared"));
+    let process = EtcdProcess::spawn(spec.command().unwrap());
+    process.wait_for_log("has disappeared");
     assert!(!fixture.path("store").exists());
     drop(process);
     let member = spec.run().unwrap();

@@ -13,10 +13,9 @@ use crate::fault::SyscallFault;
 const RESTORE_IF_EMPTY: &str = "--archive-restore=if-empty";
 
 /// Starts a member, and waits until it has logged `message`.
-fn spawn_and_wait_for_log(spec: &LaunchSpec, message: &str) -> InteractiveProcess {
-    let process =
-        InteractiveProcess::start(&mut spec.command().expect("the Mainstay binary exists"));
-    wait_until_logged(&process, message);
+fn spawn_and_wait_for_log(spec: &LaunchSpec, message: &str) -> EtcdProcess {
+    let process = EtcdProcess::spawn(spec.command().expect("the Mainstay binary exists"));
+    process.wait_for_log(message);
     process
 }
 
@@ -45,7 +44,7 @@ fn restore_at_startup_waits_until_archive_is_reachable_and_old_member_stops() {
         fixture.member_spec("second").flag(RESTORE_IF_EMPTY).flag("--archive-interval=10m");
     let new_member = spawn_and_wait_for_log(&new_spec, "waiting to restore from the archive");
     fixture.set_store_unreachable(false);
-    wait_until_logged(&new_member, "waiting for another member");
+    new_member.wait_for_log("waiting for another member");
 
     run_etcdctl(&old_member.endpoint(), "put key value");
     fixture.wait_until_archived(1);
@@ -53,7 +52,7 @@ fn restore_at_startup_waits_until_archive_is_reachable_and_old_member_stops() {
     assert!(!fixture.path("second/member").exists());
 
     old_member.stop();
-    wait_until_logged(&new_member, "ready to serve client requests");
+    new_member.wait_for_log("ready to serve client requests");
     assert_eq!(
         run_etcdctl(&client_endpoint(&new_spec), "get  --prefix"),
         "key\nvalue\nlast\nvalue\n"
@@ -134,7 +133,7 @@ fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
     fixture.set_store_unreachable(false);
     let promote_output = mainstay_testing::until_some("a promotion", || promote("").ok());
     assert!(promote_output.starts_with("restored revision"), "{promote_output}");
-    wait_until_logged(&standby, "ready to serve client requests");
+    standby.wait_for_log("ready to serve client requests");
     drop(standby);
 
     let member = spec.run().unwrap();
@@ -179,15 +178,13 @@ fn standby_killed_during_promotion_restarts_as_standby_or_member() {
             let has_completed = promote().is_ok();
             drop(standby);
 
-            let restarted_process = InteractiveProcess::start(&mut spec.command().unwrap());
+            eprintln!("restarting after {syscall} {occurrence}");
+            let restarted_process = EtcdProcess::spawn(spec.command().unwrap());
             if !fixture.path("standby/member").exists() {
-                assert!(restarted_process.wait_for_log("as a standby"), "{syscall} {occurrence}");
+                restarted_process.wait_for_log("as a standby");
                 promote().unwrap();
             }
-            assert!(
-                restarted_process.wait_for_log("ready to serve client requests"),
-                "{syscall} {occurrence}"
-            );
+            restarted_process.wait_for_log("ready to serve client requests");
             assert_eq!(
                 queries.map(|query| run_etcdctl(&client_endpoint(&spec), query)),
                 expected_outputs,
@@ -220,6 +217,6 @@ fn standby_promotion_requires_force_while_cluster_is_running() {
     assert!(error.contains("the archive is still growing"), "{error}");
 
     fixture.run_etcdutl("archive promote --data-dir=standby --force").unwrap();
-    wait_until_logged(&standby, "ready to serve client requests");
+    standby.wait_for_log("ready to serve client requests");
     assert_eq!(run_etcdctl(&client_endpoint(&spec), "get key"), "key\nvalue\n");
 }

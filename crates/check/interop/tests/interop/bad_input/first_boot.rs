@@ -1,6 +1,5 @@
 //! Tests that a member can restart after being killed at any point of its first startup.
 
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
@@ -11,17 +10,14 @@ fn member_restarts_after_kill_during_first_startup() {
     for delay_us in [500, 2_000, 4_000, 6_000, 8_000, 12_000, 20_000, 40_000, 80_000] {
         let directory = TestDirectory::new("first-boot");
         let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-        let mut command = spec.command().expect("the Mainstay binary exists");
-        let mut child =
-            command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the member starts");
+        let process = spec.spawn().expect("the Mainstay binary exists");
 
         // Spin, because sleeping is too imprecise and there is no event to wait for.
         let kill_time = Instant::now() + Duration::from_micros(delay_us);
         while Instant::now() < kill_time {
             std::hint::spin_loop();
         }
-        child.kill().expect("the child process exists");
-        child.wait().expect("the child process exists");
+        process.kill();
 
         let member = spec.run().expect("the Mainstay binary exists");
         eprintln!("killed after {delay_us} us: starts again");

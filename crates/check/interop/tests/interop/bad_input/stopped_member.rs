@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::process::Command;
 
 use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::{TIMEOUT, pause, until};
+use mainstay_testing::{EtcdProcess, until};
 
 use crate::bad_input::raw::{RawClient, block_on_with_timeout};
 
@@ -41,28 +40,11 @@ impl StartupFailure {
 /// Runs a member that is expected to exit during startup, with stderr written to `log_path`.
 ///
 /// # Panics
-/// Panics if the process does not exit within [`TIMEOUT`].
-pub(crate) fn run_failing_startup(mut command: Command, log_path: &Path) -> StartupFailure {
-    let log_file = fs::File::create(log_path).expect("the log file is created");
-    let mut child =
-        command.stdout(Stdio::null()).stderr(log_file).spawn().expect("the member starts");
-
-    let deadline = Instant::now() + TIMEOUT;
-    let status = loop {
-        if let Some(status) = child.try_wait().expect("the child process exists") {
-            break status;
-        }
-        if Instant::now() > deadline {
-            child.kill().expect("the child process exists");
-            panic!(
-                "the member did not exit; log:\n{}",
-                fs::read_to_string(log_path).unwrap_or_default()
-            );
-        }
-        pause();
-    };
-
-    StartupFailure { code: status.code(), log: fs::read_to_string(log_path).expect("the log") }
+/// Panics if the process does not exit in time.
+pub(crate) fn run_failing_startup(command: Command, log_path: &Path) -> StartupFailure {
+    let process = EtcdProcess::spawn_with_log_file(command, log_path);
+    let status = process.wait_for_exit();
+    StartupFailure { code: status.code(), log: process.log() }
 }
 
 /// Number of keys that [`StoppedMember::new`] writes.

@@ -1,22 +1,18 @@
 //! Helpers that run upstream etcd 3.5.16 and Mainstay's bootstrap with arbitrary flags.
 
-use std::fs::File;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 use mainstay_bootstrap::bootstrap;
 use mainstay_config::{ConfigOutcome, ConfigSources, load};
 use mainstay_interop::{TestDirectory, UpstreamBinary, find_upstream_binary, free_ports};
 use mainstay_member_runtime::Bootstrap;
-use mainstay_testing::{MemberPorts, TIMEOUT, http};
+use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, http};
 
 use crate::long_timeouts;
 
 /// An upstream etcd process, which may already have exited. It is killed on drop.
 pub(crate) struct UpstreamEtcd {
-    child: Child,
-    log_path: PathBuf,
+    process: EtcdProcess,
     pub(crate) client_port: u16,
     pub(crate) peer_port: u16,
     _directory: TestDirectory,
@@ -38,26 +34,17 @@ impl UpstreamEtcd {
     ) -> Option<UpstreamEtcd> {
         let binary = find_upstream_binary(UpstreamBinary::Etcd)?;
         let directory = TestDirectory::new("bootstrap");
-        let log_path = directory.path().join("log");
-        let log_file = File::create(&log_path).expect("the log file is created");
+        let ports = MemberPorts { client: client_port, peer: peer_port };
 
         let mut command = Command::new(binary);
         command
             .env_clear()
             .envs(mainstay_testing::jitter_env_vars())
-            .arg(format!("--name={name}"))
-            .arg(format!("--data-dir={}", directory.path().join("data").display()))
-            .arg(format!("--listen-client-urls=http://127.0.0.1:{client_port}"))
-            .arg(format!("--advertise-client-urls=http://127.0.0.1:{client_port}"))
-            .arg(format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"))
-            .arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer_port}"))
-            .args(flags)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log_file);
+            .args(MemberFlags::loopback(name, &directory.path().join("data"), ports).to_args())
+            .args(flags);
 
-        let child = command.spawn().expect("upstream etcd starts");
-        Some(UpstreamEtcd { child, log_path, client_port, peer_port, _directory: directory })
+        let process = EtcdProcess::spawn_with_log_file(command, &directory.path().join("log"));
+        Some(UpstreamEtcd { process, client_port, peer_port, _directory: directory })
     }
 
     pub(crate) fn peer_url(&self) -> String {
@@ -66,20 +53,13 @@ impl UpstreamEtcd {
 
     /// Parses the JSON log that the member has written so far.
     pub(crate) fn read_log(&self) -> Vec<serde_json::Value> {
-        let text = std::fs::read_to_string(&self.log_path).unwrap_or_default();
-        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+        self.process.log().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
     /// Waits for a log line with this message.
     pub(crate) fn wait_for_log(&self, message: &str) -> serde_json::Value {
-        let start_time = Instant::now();
-        loop {
-            if let Some(line) = self.read_log().into_iter().find(|line| line["msg"] == message) {
-                return line;
-            }
-            assert!(start_time.elapsed() < TIMEOUT, "no {message:?} in {:#?}", self.read_log());
-            mainstay_testing::pause_with_backoff(start_time);
-        }
+        self.process
+            .wait_for(message, || self.read_log().into_iter().find(|line| line["msg"] == message))
     }
 
     pub(crate) fn wait_ready(self) -> UpstreamEtcd {
@@ -88,12 +68,8 @@ impl UpstreamEtcd {
     }
 
     /// Waits until the member exits, and returns the last error that it logged.
-    pub(crate) fn wait_for_fatal_error(mut self) -> String {
-        let deadline = Instant::now() + TIMEOUT;
-        while self.child.try_wait().expect("the child process exists").is_none() {
-            assert!(Instant::now() < deadline, "the member did not exit: {:#?}", self.read_log());
-            std::thread::sleep(Duration::from_millis(10));
-        }
+    pub(crate) fn wait_for_fatal_error(self) -> String {
+        self.process.wait_for_exit();
 
         let lines = self.read_log();
         let error = lines.iter().rev().find_map(|line| line["error"].as_str());
@@ -117,13 +93,6 @@ impl UpstreamEtcd {
         let output = command.output().expect("the process runs");
         assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
-    }
-}
-
-impl Drop for UpstreamEtcd {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -1,17 +1,15 @@
 //! Helpers for the snapshot tests, which start members and run the tools that save and restore.
 
 use std::cell::RefCell;
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::process::Command;
 
 use mainstay_interop::{
     DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary,
     find_upstream_binary, mainstay_binary,
 };
-use mainstay_testing::MemberPorts;
 pub(crate) use mainstay_testing::TIMEOUT;
+use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts};
 
 use crate::long_timeouts;
 use crate::member_state::{MemberState, read_state};
@@ -190,9 +188,8 @@ pub(crate) fn save_snapshot(kind: EtcdKind, name: &str, flags: &[&str]) -> Optio
 
 /// A running member of any etcd version, which is killed on drop.
 pub(crate) struct MemberProcess {
-    child: Child,
+    process: EtcdProcess,
     endpoint: String,
-    log: PathBuf,
 }
 
 impl MemberProcess {
@@ -205,26 +202,14 @@ impl MemberProcess {
         initial_cluster: &str,
         flags: &[&str],
     ) -> MemberProcess {
-        let client_url = format!("http://127.0.0.1:{}", ports.client);
-        let peer_url = format!("http://127.0.0.1:{}", ports.peer);
-        let log = dir.with_extension("log");
-
-        let child = Command::new(etcd)
+        let mut command = Command::new(etcd);
+        command
             .envs(mainstay_testing::go_env_vars())
-            .arg(format!("--name={name}"))
-            .arg(format!("--data-dir={}", dir.display()))
-            .arg(format!("--listen-client-urls={client_url}"))
-            .arg(format!("--advertise-client-urls={client_url}"))
-            .arg(format!("--listen-peer-urls={peer_url}"))
-            .arg(format!("--initial-advertise-peer-urls={peer_url}"))
+            .args(MemberFlags::loopback(name, dir, ports).to_args())
             .arg(format!("--initial-cluster={initial_cluster}"))
-            .args(flags)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(File::create(&log).expect("the file is writable"))
-            .spawn();
-        let child = child.unwrap_or_else(|error| panic!("{}: {error}", etcd.display()));
-        MemberProcess { child, endpoint: format!("127.0.0.1:{}", ports.client), log }
+            .args(flags);
+        let process = EtcdProcess::spawn_with_log_file(command, &dir.with_extension("log"));
+        MemberProcess { process, endpoint: format!("127.0.0.1:{}", ports.client) }
     }
 
     /// Starts a single-member cluster, and waits until it accepts writes.
@@ -235,19 +220,11 @@ impl MemberProcess {
         flags: &[&str],
     ) -> MemberProcess {
         let initial_cluster = format!("m1=http://127.0.0.1:{}", ports.peer);
-        let mut member = MemberProcess::start(etcd, dir, "m1", ports, &initial_cluster, flags);
-        member.wait_healthy();
+        let member = MemberProcess::start(etcd, dir, "m1", ports, &initial_cluster, flags);
+        member.process.wait_until("a put succeeds", || {
+            member.run_etcdctl(&["put", "probe", "x", "--command-timeout=5s"]).code == Some(0)
+        });
         member
-    }
-
-    fn wait_healthy(&mut self) {
-        let deadline = Instant::now() + TIMEOUT;
-        while self.run_etcdctl(&["put", "probe", "x", "--command-timeout=5s"]).code != Some(0) {
-            let has_exited = self.child.try_wait().expect("the child can be waited for").is_some();
-            let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-            let log_tail = log.lines().rev().take(5).collect::<Vec<_>>().join("\n");
-            assert!(!has_exited && Instant::now() < deadline, "{}: {log_tail}", self.log.display());
-        }
     }
 
     /// Runs Mainstay's etcdctl against the member.
@@ -256,13 +233,5 @@ impl MemberProcess {
         let mut full_args = args.to_vec();
         full_args.push(&endpoint);
         run(&mainstay_binary("etcdctl"), &full_args)
-    }
-}
-
-impl Drop for MemberProcess {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
