@@ -107,11 +107,11 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<()> {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 262_144, value_bytes: 4_096 };
             learner::run_benchmark(&prepare_comparison(servers, defaults)?).await
         }
-        BenchCommand::Scale(servers) => {
+        BenchCommand::Scale { servers, only } => {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 5_000_000, value_bytes: 256 };
             let mut config = prepare_comparison(servers, defaults)?;
             config.duration = servers.size.seconds.unwrap_or(Duration::from_secs(20));
-            scale::run_benchmark(&config).await
+            scale::run_benchmark(&config, *only).await
         }
         BenchCommand::Large { servers, memory_mb } => {
             let defaults =

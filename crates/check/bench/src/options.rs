@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, Parser, value_parser};
 
+use crate::scenarios::scale::ScalePhase;
+
 const ROWS_HELP: &str = "\
 ROWS is a comma-separated list of workloads, each either LOAD@CLIENTS (closed loop) or LOAD@RATE/s \
 (open loop: latency is measured from the scheduled start). The command fails if a workload has \
@@ -41,8 +43,14 @@ pub(crate) enum BenchCommand {
         #[command(flatten)]
         transports: TransportArgs,
     },
-    /// Measure write amplification, memory for large lists, and startup with five million keys.
-    Scale(ServerArgs),
+    /// Measure write amplification, memory for large lists, and startup with no keys or millions.
+    Scale {
+        #[command(flatten)]
+        servers: ServerArgs,
+        /// Run only this phase.
+        #[arg(long, value_name = "PHASE")]
+        only: Option<ScalePhase>,
+    },
     /// Measure the operation and maintenance of a 16 GB database with little memory. Requires root.
     Large {
         #[command(flatten)]

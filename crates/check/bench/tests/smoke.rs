@@ -228,7 +228,12 @@ fn bench_scale_reports_metrics_for_every_phase() {
     let output = run_bench(&[&server_args[..], &size_args].concat());
 
     let metrics = parse_table(&stdout_lines(&output));
-    for name in ["lists: CPU, s", "ready after a kill, s", "written for a put by the process, KB"] {
+    for name in [
+        "first put of a new member, ms",
+        "lists: CPU, s",
+        "ready after a kill, s",
+        "written for a put by the process, KB",
+    ] {
         assert!(metrics.iter().any(|row| row[0] == name), "{name} is missing: {metrics:?}");
     }
 }

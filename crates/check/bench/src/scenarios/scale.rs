@@ -1,7 +1,7 @@
 //! Benchmarks the costs that grow with a member's data or age: bytes written to disk, memory for
 //! large lists, and startup time and memory.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use mainstay_proto::etcdserverpb as pb;
@@ -31,9 +31,27 @@ const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// Number of restarts per run. The medians are reported.
 const RESTART_COUNT: usize = 3;
+/// Number of new members per run. The median time until the first put is reported.
+const NEW_MEMBER_COUNT: usize = 11;
+const FIRST_PUT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A part of the scenario that `--only` can select.
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+pub(crate) enum ScalePhase {
+    /// The time from spawning a new member until it acknowledges a put.
+    FirstPut,
+    /// Memory for large lists, and bytes written per put.
+    ListsAndPuts,
+    /// Startup time and memory with many keys.
+    Restart,
+}
 
 /// Benchmarks Mainstay and the reference, and prints the table.
-pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
+pub(crate) async fn run_benchmark(
+    config: &ComparisonConfig,
+    only_phase: Option<ScalePhase>,
+) -> anyhow::Result<()> {
+    let is_selected = |phase| only_phase.is_none_or(|only_phase| only_phase == phase);
     let mut table = MetricsTable::default();
     let small_key_count = (config.key_count / SMALL_DATABASE_DIVISOR).max(1);
     for (run_index, side) in config.run_order().into_iter().enumerate() {
@@ -46,14 +64,22 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
 
         let spec = config.server_spec(side, None);
         let mut metrics = RunMetrics::default();
-        let server = fill_and_restart(&spec, small_key_count, SMALL_VALUE_BYTES).await?;
-        measure_concurrent_lists(&server, small_key_count, &mut metrics)
-            .await
-            .context(spec.name.to_owned())?;
-        measure_write_amplification(&server, &spec, config, small_key_count, &mut metrics).await?;
-        server.kill();
+        if is_selected(ScalePhase::FirstPut) {
+            measure_first_put(&spec, &mut metrics).await?;
+        }
+        if is_selected(ScalePhase::ListsAndPuts) {
+            let server = fill_and_restart(&spec, small_key_count, SMALL_VALUE_BYTES).await?;
+            measure_concurrent_lists(&server, small_key_count, &mut metrics)
+                .await
+                .context(spec.name.to_owned())?;
+            measure_write_amplification(&server, &spec, config, small_key_count, &mut metrics)
+                .await?;
+            server.kill();
+        }
+        if is_selected(ScalePhase::Restart) {
+            measure_restarts(&spec, config, &mut metrics).await?;
+        }
 
-        measure_restarts(&spec, config, &mut metrics).await?;
         remove_data_dir(&spec.data_dir)?;
         table.add_run(side, metrics);
     }
@@ -64,12 +90,32 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
         binary_version(&config.reference_binary)?
     ));
     print_line(&format!(
-        "Lists and puts: {small_key_count} keys of {SMALL_VALUE_BYTES} B. {LISTING_CLIENTS} \
+        "First put: from spawning the process, median of {NEW_MEMBER_COUNT} new members. \
+         Lists and puts: {small_key_count} keys of {SMALL_VALUE_BYTES} B. {LISTING_CLIENTS} \
          clients list all of them at once; {PUTS_PER_SECOND} puts per second of random keys. \
          Start: {} keys of {} B, median of {RESTART_COUNT} kills. Medians of {} runs.\n",
         config.key_count, config.value_bytes, config.rounds
     ));
     table.print();
+    Ok(())
+}
+
+async fn measure_first_put(spec: &ServerSpec<'_>, metrics: &mut RunMetrics) -> anyhow::Result<()> {
+    let request = pb::PutRequest { key: "first".into(), value: "v".into(), ..Default::default() };
+    let mut first_put_millis = Vec::new();
+    for _ in 0..NEW_MEMBER_COUNT {
+        remove_data_dir(&spec.data_dir)?;
+
+        let started_at = Instant::now();
+        let server = ServerProcess::spawn(spec)?;
+        server
+            .retry_call("/etcdserverpb.KV/Put", &request, started_at, FIRST_PUT_POLL_INTERVAL)
+            .await?;
+        first_put_millis.push(started_at.elapsed().as_secs_f64() * 1e3);
+        server.kill();
+    }
+
+    metrics.add(0, "first put of a new member, ms", median(first_put_millis.into_iter()));
     Ok(())
 }
 
