@@ -145,7 +145,9 @@ impl MessageReservation {
         };
 
         self.reserved_len = length;
-        if admission.counts_data_as_untrusted() && account == MemoryAccount::Untrusted {
+        // The reservation may not be in `account`, if authentication was enabled while it waited.
+        if admission.counts_data_as_untrusted() && reservation.account() == MemoryAccount::Untrusted
+        {
             admission.keep_reserved_until_idle(reservation);
         } else {
             self.reservation.insert(reservation).set_awaiting_client(true);

@@ -8,6 +8,11 @@
 //!
 //! A reservation that fits immediately takes no lock. The module uses no clock and no thread.
 //! `docs/design/memory.md` explains the design, including why waiting cannot deadlock.
+//!
+//! # Invariants
+//!
+//! - Merged reservations have the same client and account. Otherwise their bytes would be returned
+//!   to an account that was never charged for them.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -625,6 +630,11 @@ impl MemoryReservation {
         self.bytes
     }
 
+    /// Returns the account that is charged for the reservation.
+    pub fn account(&self) -> MemoryAccount {
+        self.account
+    }
+
     /// Sets the size to the memory actually in use, even if that overdraws the account.
     pub fn resize(&mut self, bytes: usize) {
         let budget = self.client.budget();
@@ -654,8 +664,19 @@ impl MemoryReservation {
         true
     }
 
-    /// Absorbs `other`, which must belong to the same client and account.
+    /// Absorbs `other`.
+    ///
+    /// # Panics
+    /// Panics if `other` belongs to another client or account.
     pub fn merge(&mut self, mut other: MemoryReservation) {
+        assert!(
+            Arc::ptr_eq(&self.client.0, &other.client.0) && self.account == other.account,
+            "merged reservations must have the same client and account: {:?} of {} and {:?} of {}",
+            self.account,
+            self.client.name(),
+            other.account,
+            other.client.name()
+        );
         self.bytes += std::mem::take(&mut other.bytes);
     }
 

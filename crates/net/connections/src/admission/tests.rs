@@ -66,6 +66,30 @@ fn login_request_is_read_during_unauthenticated_flood() {
 }
 
 #[test]
+fn waiting_message_keeps_its_account_when_auth_is_enabled() {
+    let [connection, other_connection] = new_connections();
+    let other_requests =
+        other_connection.client.force_reserve(MemoryAccount::Requests, 8 * ACCOUNT_SHARE_BYTES);
+
+    // The message is too large for the untrusted account, so it waits in the requests account.
+    connection.set_auth_disabled(true);
+    let mut message = MessageReservation::new(&connection);
+    assert!(message.poll_reserve(ACCOUNT_SHARE_BYTES, &mut noop_context()).is_pending());
+
+    connection.set_auth_disabled(false);
+    connection.charge_buffered_bytes(UNTRUSTED_GUARANTEED_BYTES + 1);
+    assert!(connection.poll_read_capacity(&mut noop_context()).is_ready());
+    drop(other_requests);
+    assert_eq!(message.poll_reserve(ACCOUNT_SHARE_BYTES, &mut noop_context()), Poll::Ready(Ok(())));
+
+    drop(message);
+    connection.mark_idle();
+    for account in MemoryAccount::ALL {
+        assert_eq!(connection.client.budget().used_bytes(account), 0, "{account:?}");
+    }
+}
+
+#[test]
 fn calls_count_against_memory_budget_after_connection_was_idle() {
     let [connection] = new_connections();
     drop(open_request(&connection));

@@ -45,6 +45,20 @@ fn memory_account_cannot_borrow_memory_guaranteed_to_other_accounts() {
 }
 
 #[test]
+#[should_panic(expected = "merged reservations must have the same client and account")]
+fn merging_reservations_of_two_clients_panics() {
+    let [client, other_client] = new_clients();
+    client.force_reserve(Requests, 1).merge(other_client.force_reserve(Requests, 1));
+}
+
+#[test]
+#[should_panic(expected = "merged reservations must have the same client and account")]
+fn merging_reservations_of_two_accounts_panics() {
+    let [client] = new_clients();
+    client.force_reserve(Requests, 1).merge(client.force_reserve(Responses, 1));
+}
+
+#[test]
 fn small_memory_reservations_bypass_wait_queue() {
     let [heavy_client, light_client] = new_clients();
     let _large_reservations = fill_account(&heavy_client, Responses, MIB);
