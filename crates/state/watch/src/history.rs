@@ -52,6 +52,25 @@ pub struct HistoryChunk {
     pub view_revision: i64,
 }
 
+impl HistoryChunk {
+    /// Rejects a chunk whose revisions are not positive and ascending, which a damaged database
+    /// page can cause.
+    fn validate(self) -> Result<HistoryChunk, HistoryError> {
+        let batch_revisions = self.batches.iter().map(|batch| batch.revision);
+        let mut previous_revision = 0;
+        for revision in batch_revisions.chain([self.next_revision]) {
+            if revision <= previous_revision {
+                return Err(HistoryError::Failed(format!(
+                    "mainstay: the database is damaged (revision {revision} follows \
+                     {previous_revision}): watch on another member"
+                )));
+            }
+            previous_revision = revision;
+        }
+        Ok(self)
+    }
+}
+
 /// The reason why a history read failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryError {
@@ -60,6 +79,7 @@ pub enum HistoryError {
     /// The disk failed. The watchers are canceled with this reason.
     Failed(String),
 }
+
 /// A watcher that is waiting for a history read.
 struct WaitingWatcher {
     slot: u32,
@@ -118,7 +138,7 @@ impl WatchHub {
             .map(|waiter| waiter.slot)
             .collect();
 
-        match result {
+        match result.and_then(HistoryChunk::validate) {
             Ok(chunk) => {
                 let HistoryChunk { batches, next_revision, view_revision } = chunk;
                 let mut batches: Vec<SharedEventBatch> =

@@ -2,6 +2,14 @@
 //!
 //! All watchers are stored in one vector, and a watcher's index in it is called its *slot*.
 //! Watchers of the same key range form a *group*.
+//!
+//! # Invariants
+//!
+//! - A watcher's events are newer than its earlier events and progress notifications.
+//! - A progress notification is not older than the watcher's earlier events and notifications.
+//!
+//! A client that reconnects resumes after the last revision that it received, so it would otherwise
+//! miss or repeat events. Both rules concern whole responses, before they are split into fragments.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,6 +146,8 @@ pub(crate) struct Watcher {
     /// The next revision to send. This field is not updated while the watcher is synced. A synced
     /// watcher continues at this revision or at the hub's next one, whichever is later.
     pub(crate) next_revision: i64,
+    /// The revision of the last event or progress notification that was sent, or `i64::MIN`.
+    sent_revision: i64,
     pub(crate) phase: WatcherPhase,
     /// Distinguishes the watcher from a later one in the same slot.
     pub(crate) serial: u64,
@@ -355,6 +365,7 @@ impl WatchHub {
             fragment: request.fragment,
             is_idle: true,
             next_revision: if start_revision == 0 { revision + 1 } else { start_revision },
+            sent_revision: i64::MIN,
             phase: WatcherPhase::CatchingUp,
             serial: self.serial,
             ordinal: stream_state.created_count,
@@ -566,7 +577,7 @@ impl WatchHub {
         &mut self,
         slot: u32,
         revision: i64,
-        events: EncodedEvents,
+        events: SelectedEvents,
         host: &mut dyn WatchHost,
     ) -> bool {
         let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
@@ -575,14 +586,32 @@ impl WatchHub {
             return false;
         }
 
+        assert!(
+            events.first_revision > watcher.sent_revision,
+            "a watcher's events must be newer than what it was sent: revision {} follows {}",
+            events.first_revision,
+            watcher.sent_revision
+        );
+
         let watch_id = watcher.id;
         let fragment = watcher.fragment;
-        let body = WatchResponseBody::Events(events);
+        let body = WatchResponseBody::Events(events.encoded);
         let was_queued =
             host.try_send(watcher.stream, WatchReply { watch_id, revision, fragment, body });
         stream_state.is_paused = !was_queued;
-        watcher.is_idle &= !was_queued;
+        if was_queued {
+            watcher.is_idle = false;
+            watcher.sent_revision = events.last_revision;
+        }
         was_queued
+    }
+
+    /// Records that a stream was sent a progress notification, which applies to all its watchers.
+    pub(crate) fn record_stream_progress(&mut self, stream: WatchStreamId) {
+        for &slot in self.streams[&stream].watchers.values() {
+            let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
+            watcher.record_progress(self.revision);
+        }
     }
 
     /// Moves a watcher out of [`WatcherPhase::CatchingUp`]. Depending on its next revision and its
@@ -747,12 +776,30 @@ impl Watcher {
     pub(crate) fn selection(&self, start_revision: i64) -> EventSelection {
         EventSelection { start_revision, filters: self.filters, prev_kv: self.prev_kv }
     }
+
+    /// Records that a progress notification at `revision` was sent to the watcher or its stream.
+    pub(crate) fn record_progress(&mut self, revision: i64) {
+        assert!(
+            revision >= self.sent_revision,
+            "a watcher's progress must not go backwards: revision {revision} follows {}",
+            self.sent_revision
+        );
+        self.sent_revision = revision;
+    }
+}
+
+/// The events of one response, and the revisions that they span.
+#[derive(Clone)]
+pub(crate) struct SelectedEvents {
+    encoded: EncodedEvents,
+    first_revision: i64,
+    last_revision: i64,
 }
 
 /// Caches the encoded events of one watcher group, once for each distinct [`EventSelection`].
 #[derive(Default)]
 pub(crate) struct EncodedEventCache {
-    entries: Vec<(EventSelection, Option<EncodedEvents>)>,
+    entries: Vec<(EventSelection, Option<SelectedEvents>)>,
 }
 
 impl EncodedEventCache {
@@ -764,7 +811,7 @@ impl EncodedEventCache {
         matching_events: &EventPositions,
         batches: &mut [SharedEventBatch],
         host: &mut dyn WatchHost,
-    ) -> Result<Option<EncodedEvents>, PrevKvError> {
+    ) -> Result<Option<SelectedEvents>, PrevKvError> {
         if let Some((_, events)) = self.entries.iter().rev().find(|(key, _)| *key == selection) {
             return Ok(events.clone());
         }
@@ -773,6 +820,8 @@ impl EncodedEventCache {
         self.entries.retain(|(key, _)| key.start_revision == selection.start_revision);
 
         let mut encoded_events = Vec::new();
+        let mut first_revision = i64::MAX;
+        let mut last_revision = i64::MIN;
         for EventPosition { batch_index, event_index } in matching_events.iter() {
             let shared_batch = &mut batches[batch_index as usize];
             let is_filtered_out = match shared_batch.batch.events[event_index as usize].kind {
@@ -780,6 +829,8 @@ impl EncodedEventCache {
                 EventKind::Delete => selection.filters.no_delete,
             };
             if shared_batch.batch.revision >= selection.start_revision && !is_filtered_out {
+                first_revision = first_revision.min(shared_batch.batch.revision);
+                last_revision = shared_batch.batch.revision;
                 let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);
                 encoded_events.push(shared_batch.encode_event(
                     event_index as usize,
@@ -789,7 +840,11 @@ impl EncodedEventCache {
             }
         }
 
-        let events = EncodedEvents::from_list(encoded_events);
+        let events = EncodedEvents::from_list(encoded_events).map(|encoded| SelectedEvents {
+            encoded,
+            first_revision,
+            last_revision,
+        });
         self.entries.push((selection, events.clone()));
         Ok(events)
     }

@@ -91,6 +91,7 @@ impl WatchHub {
         }
 
         if self.send_progress(stream, NO_WATCHER, host) {
+            self.record_stream_progress(stream);
             self.drop_progress_requests(stream);
             if newest_revision > self.revision {
                 self.queue_progress_requests(
@@ -121,8 +122,10 @@ impl WatchHub {
                 if !self.watcher(slot).progress_notify {
                     continue;
                 }
-                if self.watcher(slot).is_idle && self.is_up_to_date(slot) {
-                    self.send_progress(stream, id, host);
+                let is_due = self.watcher(slot).is_idle && self.is_up_to_date(slot);
+                if is_due && self.send_progress(stream, id, host) {
+                    let revision = self.revision;
+                    self.watcher_mut(slot).record_progress(revision);
                 }
                 self.watcher_mut(slot).is_idle = true;
             }

@@ -569,3 +569,61 @@ fn watchers_of_same_range_share_one_encoded_event() {
         assert_eq!(response.events()[0].as_ptr(), first_response.events()[0].as_ptr());
     }
 }
+
+/// Publishes the hub's current revision again, as if the hub had lost track of it.
+fn republish_revision(fixture: &mut HubFixture) {
+    let revision = fixture.hub.revision;
+    fixture.hub.revision -= 1;
+    fixture.publish_puts(revision, &["a"]);
+}
+
+#[test]
+#[should_panic(expected = "a watcher's events must be newer than what it was sent")]
+fn repeated_watch_event_panics() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|_| {});
+    fixture.publish_puts(11, &["a"]);
+    republish_revision(&mut fixture);
+}
+
+#[test]
+#[should_panic(expected = "a watcher's events must be newer than what it was sent")]
+fn watch_event_covered_by_requested_progress_panics() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|_| {});
+    fixture.publish_puts(11, &["unwatched"]);
+    fixture.request_progress();
+    republish_revision(&mut fixture);
+}
+
+#[test]
+#[should_panic(expected = "a watcher's progress must not go backwards")]
+fn periodic_progress_older_than_sent_event_panics() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.progress_notify = true);
+    fixture.publish_puts(11, &["a"]);
+    fixture.hub.revision = 10;
+
+    // The first tick only marks the watcher as idle.
+    for _ in 0..2 {
+        let deadline = fixture.hub.next_deadline().unwrap();
+        fixture.hub.tick(deadline, &mut fixture.host);
+    }
+}
+
+#[test]
+fn history_with_unordered_revisions_cancels_watcher() {
+    for (revisions, next_revision) in [(vec![8, 7], 11), (vec![7, 9], 9), (vec![], 0)] {
+        let mut fixture = HubFixture::new();
+        fixture.create_watcher(|request| request.start_revision = 6);
+        fixture.run_until_idle();
+
+        let read = fixture.host.reads.pop().unwrap();
+        let batches = revisions.iter().map(|&revision| put_batch(revision, &["a"])).collect();
+        let chunk = HistoryChunk { batches, next_revision, view_revision: 10 };
+        fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
+
+        let body = fixture.next_response().unwrap().body;
+        assert!(matches!(body, WatchResponseBody::Failed(_)), "{revisions:?}: {body:?}");
+    }
+}
