@@ -8,6 +8,15 @@
 //! A member may continue a timeline only if it has the same history. To check this, it compares the
 //! [`HistoryMark`] at the end of the timeline with one computed from its own WAL. That fingerprint
 //! includes the hash of the *witness*, which is the last entry that has a request ID.
+//!
+//! # Invariants
+//!
+//! - The entries that are archived or compared are consecutive, and stay within the requested range
+//!   of applied entries. The WAL reader reports a gap on the disk as an error.
+//! - A new object directly follows the confirmed end of this member's timeline, so a write never
+//!   moves the position backwards.
+//!
+//! Reading the store may move the position anywhere, because objects can be lost or replaced.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,6 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::entry::without_credentials;
 use mainstay_env::{Clock, Rng};
+use mainstay_raft::Entry;
 use mainstay_types::Index;
 use mainstay_types::limits::{ARCHIVE_CHECKPOINTS_MAX, ARCHIVE_OBJECT_BYTES};
 use mainstay_wal::convert::entry_to_pb;
@@ -79,6 +89,21 @@ impl TimelinePosition {
     /// Returns the first index that the WAL must retain to continue the timeline from here.
     pub fn first_required_index(&self) -> Index {
         Index(if self.mark.witness > 0 { self.mark.witness } else { self.mark.index })
+    }
+
+    /// Asserts that writing one object can lead from `previous` to this position.
+    fn assert_follows(&self, previous: Option<&TimelinePosition>) {
+        let is_successor = previous.is_some_and(|previous| {
+            previous.is_confirmed
+                && self.timeline_id == previous.timeline_id
+                && self.serial == previous.serial + 1
+                && self.mark.index >= previous.mark.index
+        });
+        assert!(
+            is_successor,
+            "a log object must follow the confirmed end of its timeline: {self:?} follows \
+             {previous:?}"
+        );
     }
 }
 
@@ -499,8 +524,7 @@ impl Archiver {
         };
 
         while mark.index < end.index {
-            match self.member.entries(Index(mark.index + 1), Index(end.index), ARCHIVE_OBJECT_BYTES)
-            {
+            match self.read_entries(Index(mark.index + 1), Index(end.index)) {
                 Ok(entries) if entries.is_empty() => return Ok(HistoryMatch::AheadOfWal),
                 Ok(entries) => mark.advance(&entries),
                 Err(error) if are_entries_lost(&error) => {
@@ -511,6 +535,22 @@ impl Archiver {
         }
 
         Ok(if mark == *end { HistoryMatch::Same } else { HistoryMatch::Different })
+    }
+
+    /// Reads as many of the applied entries in `first..=last` as fit into one object.
+    fn read_entries(&self, first: Index, last: Index) -> Result<Vec<Entry>, ArchiveSourceError> {
+        let entries = self.member.entries(first, last, ARCHIVE_OBJECT_BYTES)?;
+        let mut expected_indexes = first.0..=last.0;
+        for (position, entry) in entries.iter().enumerate() {
+            let expected_index = expected_indexes.next();
+            assert!(
+                Some(entry.index.0) == expected_index,
+                "archived entries must be consecutive and applied: entry {} is at position \
+                 {position} of {first}..={last}",
+                entry.index
+            );
+        }
+        Ok(entries)
     }
 
     /// Creates the first object of a timeline, which has no entries.
@@ -566,7 +606,7 @@ impl Archiver {
 
         let mut next_index = index.saturating_sub(WITNESS_LOOKBACK).max(1);
         while next_index <= index {
-            match self.member.entries(Index(next_index), Index(index), ARCHIVE_OBJECT_BYTES) {
+            match self.read_entries(Index(next_index), Index(index)) {
                 Ok(entries) if entries.is_empty() => return Ok(None),
                 Ok(entries) => {
                     mark.advance(&entries);
@@ -676,6 +716,7 @@ impl Archiver {
             return Ok(());
         };
 
+        next_position.assert_follows(self.position.as_ref());
         let name =
             names::object_name(next_position.timeline, names::LOG_DIR, &[next_position.serial]);
         match self.archive.create(&name, stored_bytes) {
@@ -735,7 +776,7 @@ impl Archiver {
         {
             let first_index = Index(object.start.index + 1);
             let last_index = Index(newest.index);
-            let entries = match self.member.entries(first_index, last_index, ARCHIVE_OBJECT_BYTES) {
+            let entries = match self.read_entries(first_index, last_index) {
                 Ok(entries) if entries.is_empty() => return Ok(None),
                 Err(error) if are_entries_lost(&error) => {
                     mainstay_events::emit!(
@@ -871,6 +912,24 @@ fn are_entries_lost(error: &ArchiveSourceError) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[should_panic(expected = "a log object must follow the confirmed end of its timeline")]
+    fn log_object_that_skips_serial_number_panics() {
+        let position_at = |serial| TimelinePosition {
+            timeline: 1,
+            is_active: true,
+            timeline_id: 7,
+            serial,
+            mark: HistoryMark::default(),
+            cause: TimelineCause::First.into(),
+            has_entries: false,
+            is_confirmed: true,
+            time: 0,
+            complete_until: 0,
+        };
+        position_at(5).assert_follows(Some(&position_at(3)));
+    }
 
     #[test]
     fn downsampled_checkpoints_stay_under_one_second_apart_in_long_outage() {

@@ -6,7 +6,15 @@
 //! Only the *active* member, which wrote the last log object, does this work. The work runs in
 //! periodic maintenance passes, concurrently with the archiver, which never waits for them. The
 //! ages of objects are measured on the store's clock, never on a member's.
+//!
+//! # Invariants
+//!
+//! - Retention never deletes the two newest base snapshots, the verified one, or one that a restore
+//!   within the retention period starts from.
+//! - Retention never deletes the log after these snapshots. Only a snapshot that is kept solely for
+//!   being verified may outlive its log.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +29,7 @@ use crate::archive::{Archive, merge_objects};
 use crate::archiver::TimelinePosition;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
-use crate::listing::{LogReader, TimelineListing};
+use crate::listing::{LogReader, LogSegment, TimelineListing};
 use crate::names::{self, BaseSnapshotName, FailedVerification};
 use crate::read_back::ReadBackChecker;
 use crate::source::{ArchiveSettings, ArchiveSource, DatabaseImage};
@@ -87,6 +95,52 @@ struct UploadBackoff {
 struct SnapshotCheckResult {
     metadata: ListedObject,
     is_damaged: bool,
+}
+
+/// The objects that retention must keep. A deletion cannot be undone, so they are determined
+/// independently of the search for expired objects.
+struct RequiredObjects {
+    /// The base snapshots that must remain replayable.
+    bases: BTreeSet<BaseSnapshotName>,
+    /// The first log object that a replay from any of `bases` needs.
+    first_serial: u64,
+    verified_base_index: Option<u64>,
+}
+
+impl RequiredObjects {
+    fn new(listing: &TimelineListing, retention_start: u64) -> RequiredObjects {
+        let mut bases = BTreeSet::new();
+        for (base, metadata) in listing.bases.iter().rev() {
+            bases.insert(*base);
+            if bases.len() >= 2 && metadata.created_at <= retention_start {
+                break;
+            }
+        }
+
+        RequiredObjects {
+            first_serial: bases.iter().map(|base| base.serial).min().unwrap_or(0),
+            bases,
+            verified_base_index: listing.last_success.map(|verification| verification.base_index),
+        }
+    }
+
+    fn assert_excludes_base(&self, base: &BaseSnapshotName) {
+        assert!(
+            !self.bases.contains(base) && Some(base.index) != self.verified_base_index,
+            "retention must keep every required base snapshot: it is about to delete {base:?}"
+        );
+    }
+
+    fn assert_excludes_log(&self, segment: &LogSegment) {
+        assert!(
+            segment.last < self.first_serial,
+            "retention must keep the log after a required base snapshot: a replay starts at object \
+             {}, but objects {}..={} are about to be deleted",
+            self.first_serial,
+            segment.first,
+            segment.last
+        );
+    }
 }
 
 /// The state machine that maintains a timeline, driven by calls to [`ArchiveKeeper::step`].
@@ -579,9 +633,12 @@ impl ArchiveKeeper {
             // An earlier base snapshot has to cover the start of the retention period instead.
             return Ok(());
         }
+
+        let required_objects = RequiredObjects::new(listing, retention_start);
         for (base, _) in expired_bases {
             if listing.last_success.is_none_or(|verification| verification.base_index != base.index)
             {
+                required_objects.assert_excludes_base(base);
                 self.archive.delete(&base.object_name(listing.number))?;
             }
         }
@@ -612,6 +669,7 @@ impl ArchiveKeeper {
                     names::MERGED_DIR,
                     &[segment.first, segment.last],
                 );
+                required_objects.assert_excludes_log(segment);
                 self.archive.delete(&name)?;
             }
         }
@@ -717,4 +775,53 @@ fn is_base_snapshot_due(listing: &TimelineListing) -> bool {
         || has_failed_verification
         || listing.last_written_at().saturating_sub(metadata.created_at) >= BASE_INTERVAL_MS
         || listing.log_bytes_from(base.serial) >= BASE_LOG_BYTES.max(metadata.bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::names::PassedVerification;
+
+    fn base_at(time: u64) -> BaseSnapshotName {
+        BaseSnapshotName { index: time, serial: time, revision: 1, time }
+    }
+
+    fn metadata_at(time: u64) -> ListedObject {
+        ListedObject { name: String::new(), bytes: 1, created_at: time }
+    }
+
+    /// Returns the required objects of a timeline with four bases, of which the first is verified.
+    fn required_objects(retention_start: u64) -> RequiredObjects {
+        let listing = TimelineListing {
+            bases: [10, 20, 30, 40].map(|time| (base_at(time), metadata_at(time))).into(),
+            last_success: Some(PassedVerification { time: 11, base_index: 10, duration_ms: 1 }),
+            ..TimelineListing::default()
+        };
+        RequiredObjects::new(&listing, retention_start)
+    }
+
+    #[test]
+    #[should_panic(expected = "retention must keep every required base snapshot")]
+    fn deleting_base_that_covers_retention_start_panics() {
+        required_objects(25).assert_excludes_base(&base_at(20));
+    }
+
+    #[test]
+    #[should_panic(expected = "retention must keep every required base snapshot")]
+    fn deleting_second_newest_base_panics() {
+        required_objects(50).assert_excludes_base(&base_at(30));
+    }
+
+    #[test]
+    #[should_panic(expected = "retention must keep every required base snapshot")]
+    fn deleting_verified_base_panics() {
+        required_objects(50).assert_excludes_base(&base_at(10));
+    }
+
+    #[test]
+    #[should_panic(expected = "retention must keep the log after a required base snapshot")]
+    fn deleting_log_after_required_base_panics() {
+        let segment = LogSegment { first: 15, last: 20, metadata: metadata_at(20) };
+        required_objects(25).assert_excludes_log(&segment);
+    }
 }

@@ -57,11 +57,16 @@ impl TimelineListing {
     pub(crate) fn read(archive: &Archive, number: u32) -> Result<TimelineListing, ArchiveError> {
         // List the base snapshots first, because each is uploaded after the log objects that lead
         // up to it.
-        let bases = archive
+        let mut bases: Vec<_> = archive
             .list(number, names::BASE_DIR, "")?
             .into_iter()
             .filter_map(|object| Some((BaseSnapshotName::parse(&object.name)?, object)))
             .collect();
+
+        // Retention selects snapshots by their position, so do not rely on the store to list each
+        // one once and in order.
+        bases.sort_by_key(|(base, _)| *base);
+        bases.dedup_by_key(|(base, _)| *base);
         Ok(TimelineListing { bases, ..TimelineListing::read_log(archive, number)? })
     }
 

@@ -39,8 +39,8 @@ pub(crate) fn parse_numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
     numbers.try_into().ok()
 }
 
-/// The fields encoded in the name of a base snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The fields encoded in the name of a base snapshot. Older snapshots sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseSnapshotName {
     /// Index of the last entry in the base snapshot.
     pub index: u64,

@@ -1,4 +1,10 @@
 //! Rebuilds the state at a point in time from a base snapshot and the entries after it.
+//!
+//! # Invariants
+//!
+//! - Each entry after the base snapshot reaches the state machine once and in order, even if the
+//!   replay is retried after a store or disk error. [`StateMachine::apply`] asserts this. Objects
+//!   with missing or misplaced entries are rejected as damaged when they are read.
 
 use std::fmt;
 use std::io::Write as _;
@@ -423,12 +429,16 @@ impl ArchiveReplay {
     ///
     /// # Errors
     /// Returns `Broken` if an object before the target is missing or damaged, and `NotCovered` if
-    /// the timeline ends before the target. Also fails on a store or disk error.
+    /// the timeline ends before the target. Also fails on a store or disk error. The replay must
+    /// not be run again after a damaged object, because it may have applied a wrong entry.
     pub fn run(
         &mut self,
         target: ReplayTarget,
         on_change: &mut dyn FnMut(u64, &TxnEvent),
     ) -> Result<(), ReplayError> {
+        // A full disk may have interrupted the previous call.
+        self.finish_compaction()?;
+
         while !self.has_reached(target) {
             if self.object.is_none() {
                 self.object = self.read_object(None)?;
@@ -565,6 +575,9 @@ impl ArchiveReplay {
                 time: next_checkpoint.time,
                 ..self.checkpoint
             };
+
+            // This fails on a full disk, so the checkpoint must already include the entry.
+            self.finish_compaction()?;
         }
 
         self.set_complete_until(object.complete_until());
@@ -602,7 +615,6 @@ impl ArchiveReplay {
         if let Some(batch) = outcome.batch {
             self.state_machine.backend().append(batch);
         }
-        self.finish_compaction()?;
         Ok(outcome.events)
     }
 

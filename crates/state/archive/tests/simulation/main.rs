@@ -2,6 +2,7 @@
 //! store and simulated members.
 
 mod health;
+mod invariants;
 mod member;
 mod simulation;
 mod store;

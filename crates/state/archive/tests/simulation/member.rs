@@ -51,8 +51,10 @@ pub(crate) struct MemberState {
     /// Number of committed entries that are in the WAL or were replaced by a snapshot.
     written_count: usize,
     checkpoints: Vec<ArchiveCheckpoint>,
-    latest_checkpoint: ArchiveCheckpoint,
+    pub(crate) latest_checkpoint: ArchiveCheckpoint,
     pub(crate) is_partitioned: bool,
+    /// Plants a bug: every read of the WAL omits its first entry.
+    pub(crate) omits_first_entry: bool,
 }
 
 pub(crate) struct SimMember {
@@ -84,6 +86,7 @@ impl SimMember {
             checkpoints: Vec::new(),
             latest_checkpoint: ArchiveCheckpoint::default(),
             is_partitioned: false,
+            omits_first_entry: false,
         });
         SimMember {
             disk,
@@ -190,7 +193,7 @@ impl ArchiveSource for SimMember {
 
         let committed_entries = &self.log.lock()[first.0 as usize - 1..][..entries.len()];
         assert_eq!(entries, committed_entries, "the reader returns only committed entries");
-        Ok(entries)
+        Ok(entries.into_iter().skip(usize::from(state.omits_first_entry)).collect())
     }
 
     fn catch_up(&self) -> Result<(), ArchiveSourceError> {

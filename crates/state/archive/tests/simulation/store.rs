@@ -32,6 +32,8 @@ pub(crate) struct StoreState {
     pub(crate) denied_pattern: Option<&'static str>,
     /// Whether uploaded base snapshots silently lose their last byte.
     pub(crate) truncates_bases: bool,
+    /// Whether listings of base snapshots start over after the last one.
+    pub(crate) lists_bases_twice: bool,
     /// Writes that have timed out for their callers, but may still take effect.
     delayed_writes: Vec<(String, Bytes)>,
     clock: Arc<SimClock>,
@@ -55,6 +57,7 @@ impl SimStore {
             cold_prefix: None,
             denied_pattern: None,
             truncates_bases: false,
+            lists_bases_twice: false,
             delayed_writes: Vec::new(),
             clock,
             rng,
@@ -169,6 +172,9 @@ impl ArchiveStore for SimStore {
                     created_at: object.created_at,
                 })
             });
+            if state.lists_bases_twice && directory.ends_with("/base") {
+                return Ok(listing.clone().chain(listing).take(limit).collect());
+            }
             Ok(listing.take(limit).collect())
         })
     }
