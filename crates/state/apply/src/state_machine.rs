@@ -1,4 +1,12 @@
 //! The replicated state machine.
+//!
+//! # Invariants
+//!
+//! - Entries are applied one by one, without a gap.
+//! - Only entries that the loaded database covers are skipped. No other entry is passed in twice,
+//!   because the caller would mistake the empty second result for the entry's outcome.
+//!
+//! Callers that read entries from a disk or a peer must validate their indexes first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -61,6 +69,8 @@ pub struct StateMachine {
     pub(crate) alarms: Arc<Alarms>,
     applied_index: Index,
     applied_term: Term,
+    /// The applied index of the database when it was opened or installed.
+    loaded_index: Index,
     /// The value of the `storageVersion` row in the `meta` bucket.
     storage_version: Option<Version>,
     /// Members whose rows etcd 3.5 did not update. The next batch corrects these rows.
@@ -118,12 +128,13 @@ impl StateMachine {
             alarms: Arc::new(state.alarms),
             applied_index: state.applied_index,
             applied_term: state.applied_term,
+            loaded_index: state.applied_index,
             storage_version: state.storage_version,
             members_to_repair: BTreeSet::new(),
         }
     }
 
-    /// Applies the next log entry. An entry at or below the applied index, as replayed after a
+    /// Applies the next log entry. An entry that the loaded database covers, as replayed after a
     /// restart, is decoded but not executed again.
     ///
     /// `is_local` is called with the request ID and returns whether a client of this member is
@@ -134,7 +145,7 @@ impl StateMachine {
     /// without publishing or persisting anything further.
     ///
     /// # Panics
-    /// Panics if there is a gap between the applied index and the entry.
+    /// Panics if any other entry does not directly follow the last applied one.
     pub fn apply(
         &mut self,
         entry: &Entry,
@@ -143,9 +154,21 @@ impl StateMachine {
         let decoded_entry = decode(entry)?;
         let request_id = decoded_entry.request_id;
         if decoded_entry.index <= self.applied_index {
+            assert!(
+                decoded_entry.index <= self.loaded_index,
+                "only entries in the loaded database may be skipped: it ended with entry {}, but \
+                 entry {} is repeated",
+                self.loaded_index,
+                decoded_entry.index
+            );
             return Ok(AppliedEntry::already_applied(request_id));
         }
-        assert!(decoded_entry.index == self.applied_index.next(), "entries are applied one by one");
+        assert!(
+            decoded_entry.index == self.applied_index.next(),
+            "entries must be applied one by one: entry {} follows entry {}",
+            decoded_entry.index,
+            self.applied_index
+        );
 
         let mut context = EntryContext {
             batch: Batch::new((decoded_entry.index, decoded_entry.term)),

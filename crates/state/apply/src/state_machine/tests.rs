@@ -159,6 +159,23 @@ fn applied_index_advances_for_every_entry_and_survives_restart() {
 }
 
 #[test]
+#[should_panic(expected = "only entries in the loaded database may be skipped")]
+fn applying_entry_twice_panics() {
+    let mut fixture = StateMachineFixture::new();
+    let entry = fixture.next_entry(EntryKind::Normal, Vec::new());
+    fixture.apply_entry(EntryKind::Normal, Vec::new());
+    let _ = fixture.state_machine.apply(&entry, |_| true);
+}
+
+#[test]
+#[should_panic(expected = "entries must be applied one by one")]
+fn applying_entry_after_gap_panics() {
+    let mut fixture = StateMachineFixture::new();
+    let entry = Entry { index: Index(2), ..fixture.next_entry(EntryKind::Normal, Vec::new()) };
+    let _ = fixture.state_machine.apply(&entry, |_| true);
+}
+
+#[test]
 fn lease_revoke_deletes_keys_in_sorted_order_in_one_revision() {
     let mut fixture = StateMachineFixture::new();
     let lease_changes = fixture.grant_lease(5, 1).lease_changes;
