@@ -35,7 +35,7 @@ use crate::storage::committer::{Committer, OnlineDefrag, SmallCommitLimiter};
 use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
 use crate::storage::index_writer::IndexWriter;
 use crate::storage::log_reader::LogReader;
-use crate::storage::log_thread::{LogStorage, LogWriteLoop, LogWriter};
+use crate::storage::log_thread::{LogStorage, LogWriteChecker, LogWriteLoop, LogWriter};
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
 use crate::threads::part::Part;
@@ -155,10 +155,16 @@ impl AssembledMember {
             snap_dir: options.snap_path(),
             max_wals: options.max_wals,
         };
+        let checker = LogWriteChecker::new(wal.hard_state(), raft_node.status().durable, &*hooks);
         let mut writer = LogWriter::new(wal, log_storage, &clock, &stats, hooks.clone());
         writer.archive = options.archive.clone();
-        let (log, log_loop) =
-            LogWriteLoop::new(writer, stop_signal.clone(), raft_lock.clone(), transport.clone());
+        let (log, log_loop) = LogWriteLoop::new(
+            writer,
+            checker,
+            stop_signal.clone(),
+            raft_lock.clone(),
+            transport.clone(),
+        );
 
         let shared = Arc::new(Shared {
             identity,

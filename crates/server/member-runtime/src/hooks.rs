@@ -101,6 +101,10 @@ pub enum SafetyStep {
     HandOverRoundTimer,
     /// Commit a received snapshot before writing the entries that follow it.
     CommitReceivedSnapshot,
+    /// Restart with the vote that the WAL has saved.
+    RestoreVote,
+    /// Restart with the last entry that the WAL has saved.
+    RestoreLastEntry,
     /// Write the `.snap` file before recording it in the WAL.
     SaveSnapFile,
     /// Commit the database before copying it for a follower.

@@ -85,6 +85,8 @@ impl PlantedBug {
         match (self.bug, step) {
             (Bug::ReplicationTimerLost, SafetyStep::HandOverRoundTimer)
             | (Bug::StateWithEntries, SafetyStep::CommitReceivedSnapshot)
+            | (Bug::VoteForgotten, SafetyStep::RestoreVote)
+            | (Bug::LastEntryDropped, SafetyStep::RestoreLastEntry)
             | (Bug::SnapshotAhead, SafetyStep::CommitBeforeSnapshot)
             | (Bug::WatchLostAtCompaction, SafetyStep::ReportCompaction)
             | (Bug::WatchNeverResumed, SafetyStep::ResumeWaitingStream)

@@ -5,6 +5,11 @@
 //! pending, and later after many [small commits](small_commits). The thread also takes the
 //! snapshots that allow log segments to be purged, shrinks the database file, and pins the database
 //! so that it can be copied to another member or to the archive.
+//!
+//! # Invariants
+//!
+//! - The database file has reached a local snapshot's index before the snapshot is saved. Saving it
+//!   releases the WAL segments, which until then have the only durable copy of uncommitted rows.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +20,7 @@ use mainstay_apply::CommittedState;
 use mainstay_backend::{Backend, BackendError};
 use mainstay_env::{Clock, Disk};
 use mainstay_raft::Snapshot;
-use mainstay_types::MemberId;
+use mainstay_types::{Index, MemberId};
 use mainstay_wal::{SnapshotRecord, WalError, snap};
 
 use crate::consensus::events::MemberEvent;
@@ -35,6 +40,8 @@ use crate::threads::stop::StopSignal;
 mod defrag_schedule;
 mod online_defrag;
 mod small_commits;
+#[cfg(test)]
+mod tests;
 
 use online_defrag::CommitterStepOutcome;
 pub(crate) use online_defrag::OnlineDefrag;
@@ -290,6 +297,8 @@ impl Committer {
         };
 
         self.commit(commands)?;
+        check_db_covers_snapshot(&self.backend, index)?;
+
         let start = self.clock.now();
         let snapshot_record = SnapshotRecord { index, term, conf_state: Some(conf_state.clone()) };
         let snapshot = Snapshot { data, index, term, conf_state };
@@ -397,6 +406,36 @@ impl Committer {
         (self.notify)(event);
         commit_result
     }
+}
+
+/// Checks that the database file contains the entries up to `snapshot_index`, and panics if they
+/// are still waiting for a commit.
+///
+/// # Errors
+/// Fails if the applier has meanwhile installed a received database that lacks these entries.
+fn check_db_covers_snapshot(
+    backend: &Backend,
+    snapshot_index: Index,
+) -> Result<(), CommitterError> {
+    // In this order, a concurrent installation cannot lower only the committed index.
+    let committed_index = backend.committed_index();
+    let (applied_index, _) = backend.applied_position();
+    if applied_index < snapshot_index {
+        return Err(CommitterError::Fatal {
+            message: "failed to save snapshot",
+            error: format!(
+                "entry {snapshot_index} was applied, but the database has been replaced by one \
+                 that ends with entry {applied_index}"
+            ),
+        });
+    }
+
+    assert!(
+        committed_index >= snapshot_index,
+        "the database must be committed before the WAL is released: it ends with entry \
+         {committed_index}, but the snapshot covers entry {snapshot_index}"
+    );
+    Ok(())
 }
 
 /// A database file, pinned by a read transaction.

@@ -1,10 +1,12 @@
 //! Log thread: writes the WAL, the only disk write that a request waits for.
 //!
-//! All pending entries are merged into one write and one `fdatasync`.
+//! All pending entries are merged into one write and one `fdatasync`. [`write_checker`] and
+//! [`writer`] list the invariants of these writes.
 
 pub(crate) mod progress;
 #[cfg(test)]
 mod tests;
+mod write_checker;
 mod writer;
 
 use std::sync::Arc;
@@ -23,6 +25,7 @@ use crate::threads::part::{NextTurn, Part, earliest_deadline};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::stop::StopSignal;
 use progress::SyncProgress;
+pub(crate) use write_checker::LogWriteChecker;
 use writer::PersistBatch;
 pub(crate) use writer::{LogStorage, LogWriter, PersistRequest, warn_about_slow_sync};
 
@@ -149,6 +152,7 @@ fn report_save_failure(error: &WalError) -> String {
 /// The [`Part`] that runs on the log thread.
 pub(crate) struct LogWriteLoop {
     writer: LogWriter,
+    checker: LogWriteChecker,
     stop: StopSignal,
     transport: Arc<dyn Transport>,
     log: Arc<SharedLogState>,
@@ -168,6 +172,7 @@ impl LogWriteLoop {
     /// Creates the log thread's state and a handle to it.
     pub(crate) fn new(
         writer: LogWriter,
+        checker: LogWriteChecker,
         stop: StopSignal,
         consensus: Arc<RaftLock>,
         transport: Arc<dyn Transport>,
@@ -185,6 +190,7 @@ impl LogWriteLoop {
         let handle = LogHandle { commands: sender, log: Arc::clone(&log) };
         let part = LogWriteLoop {
             writer,
+            checker,
             stop,
             transport,
             log,
@@ -231,6 +237,7 @@ impl LogWriteLoop {
                 LogCommand::Persist { persist, next_round_at }
                     if persist.snapshot.is_none() || self.batch.is_none() =>
                 {
+                    self.checker.record(&persist);
                     self.batch.get_or_insert_default().add(persist);
                     self.next_round_at = next_round_at.or(self.next_round_at);
                 }

@@ -1,4 +1,9 @@
 //! Writes batches to the WAL, records metrics, and handles a full disk.
+//!
+//! # Invariants
+//!
+//! - A received snapshot is first in its batch. It is written before all entries of the batch, so
+//!   entries of an earlier request would wrongly continue the snapshot.
 
 #[cfg(test)]
 mod tests;
@@ -74,6 +79,16 @@ pub(super) struct PersistBatch {
 impl PersistBatch {
     pub(super) fn add(&mut self, request: PersistRequest) {
         self.bytes += request.max_encoded_len();
+        if let Some(snapshot) = request.snapshot {
+            assert!(
+                self.count == 0,
+                "a received snapshot must be first in its batch: snapshot {} follows {} requests",
+                snapshot.index,
+                self.count
+            );
+            self.snapshot = Some(snapshot);
+        }
+
         self.hard_state = request.hard_state.or(self.hard_state.take());
         if self.entries.is_empty() {
             self.entries = request.entries;
@@ -81,8 +96,6 @@ impl PersistBatch {
             self.entries.extend(request.entries);
         }
 
-        // A request with a snapshot always starts a batch, so this never replaces another snapshot.
-        self.snapshot = request.snapshot.or(self.snapshot.take());
         self.then_send.extend(request.then_send);
         self.must_sync |= request.must_sync;
         self.last_write_id = Some(request.write_id);

@@ -1,4 +1,4 @@
-//! Tests of the order of snapshot records when the committer is slow.
+//! Tests of the order of snapshot records in the log.
 
 use mainstay_env_sim::{SimClock, SimDisk};
 use mainstay_raft::ConfState;
@@ -42,4 +42,12 @@ fn log_writer_skips_local_snapshot_older_than_received_snapshot() {
     let snapshot_records =
         mainstay_wal::valid_snapshots(&disk, Path::new("/m/wal")).expect("the WAL is accessible");
     assert_eq!(snapshot_records.iter().map(|record| record.index.0).collect::<Vec<_>>(), [0, 971]);
+}
+
+#[test]
+#[should_panic(expected = "a received snapshot must be first in its batch")]
+fn adding_received_snapshot_to_started_batch_panics() {
+    let mut batch = PersistBatch::default();
+    batch.add(PersistRequest::default());
+    batch.add(PersistRequest { snapshot: Some(Box::default()), ..PersistRequest::default() });
 }
