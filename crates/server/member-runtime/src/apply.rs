@@ -9,9 +9,10 @@ mod compaction;
 pub(crate) mod compaction_hashes;
 pub(crate) mod handle;
 pub(crate) mod membership;
+pub(crate) mod published_state;
+mod tokens;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,7 +38,7 @@ use crate::storage::snapshot_receiver::received_db_path;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 use compaction::RunningCompaction;
-use handle::ApplyCommand;
+use handle::{ApplyCommand, CheckpointSlot};
 use membership::complete_membership;
 
 /// Maximum number of entries applied per batch, which limits how long the first reply is delayed.
@@ -98,7 +99,9 @@ impl Part for ApplyLoop {
                 shared.consensus.process_pending_work();
             }
             Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
-            Some(ApplyCommand::TakeIndexCheckpoint) => applier.lock().take_index_checkpoint(),
+            Some(ApplyCommand::TakeIndexCheckpoint(slot)) => {
+                applier.lock().take_index_checkpoint(&slot)
+            }
             Some(ApplyCommand::PublishView) => applier.lock().publish_view(),
             None => {}
             Some(ApplyCommand::Stop) => return NextTurn::Never,
@@ -300,7 +303,7 @@ impl Applier {
         }
 
         if effects.needs_snapshot {
-            if self.state_machine.membership().version() < shared.membership.load().version() {
+            if self.state_machine.membership().version() < shared.published.membership().version() {
                 self.take_downgrade_snapshot();
             } else {
                 // etcd 3.7 cannot replay the v2 requests that etcd 3.5 has logged, so cover them
@@ -310,8 +313,7 @@ impl Applier {
         }
 
         if effects.membership_changed {
-            let old_membership =
-                shared.membership.swap(Arc::clone(self.state_machine.membership()));
+            let old_membership = shared.published.publish_membership(&self.state_machine);
             changes::log_cluster_version_change(
                 &shared.options.events,
                 old_membership.version(),
@@ -323,7 +325,7 @@ impl Applier {
         }
 
         if effects.alarms_changed {
-            let old_alarms = shared.alarms.swap(Arc::clone(self.state_machine.alarms()));
+            let old_alarms = shared.published.publish_alarms(&self.state_machine);
             changes::log_alarm_changes(
                 &shared.options.events,
                 &old_alarms,
@@ -340,16 +342,20 @@ impl Applier {
             shared.propose_alarm(AlarmAction::Activate, shared.quota_alarm());
         }
         if let Some(change) = effects.token_change {
-            shared.apply_token_change(&change);
+            self.apply_token_change(&change);
         }
 
         if effects.auth_changed {
             // Publish the view first. Otherwise a user with a new permission could read the older
             // view, and see keys that were deleted before the permission was granted.
             if !shared.hooks.has_planted_bug(SafetyStep::PublishViewBeforeUsers) {
-                shared.view.store(self.state_machine.view());
+                self.publish_view();
             }
-            shared.publish_auth(self.state_machine.auth());
+            let was_auth_switched = shared.published.publish_auth(&self.state_machine);
+            if was_auth_switched {
+                // Outdated peers are rejected only while authentication is on.
+                shared.update_transport();
+            }
         }
     }
 
@@ -422,11 +428,7 @@ impl Applier {
     /// Replies come last because a client that has received one may rely on everything else.
     fn publish(&mut self, results: ApplyResults) {
         let shared = &*self.shared;
-        shared.view.store(self.state_machine.view());
-        let leases = self.state_machine.leases();
-        if leases.change_count() != shared.lease_table.load().change_count() {
-            shared.lease_table.store(Arc::new(leases.clone()));
-        }
+        shared.published.publish_batch(&self.state_machine);
         self.publish_archive_checkpoint();
 
         for batch in results.events {
@@ -436,7 +438,7 @@ impl Applier {
             shared.watch.report_compaction(revision);
         }
 
-        shared.status.applied.store(self.applied_index.0, Ordering::Release);
+        shared.published.publish_applied_index(self.applied_index);
         shared.pending_proposals.complete_all(results.replies);
         shared.committer.report_pending_rows(&shared.backend);
     }
@@ -445,16 +447,16 @@ impl Applier {
     /// the applied index is published.
     fn publish_archive_checkpoint(&self) {
         if let Some(archive) = &self.shared.options.archive {
-            let revision = self.shared.view.load().revision();
+            let revision = self.shared.published.view().revision();
             let (index, term) = self.state_machine.last_applied();
             archive.publish(index, term, revision, self.shared.clock.wall());
         }
     }
 
-    /// Republishes the current state as a view of the latest database commit.
+    /// Publishes a view of the current state, based on the latest database commit.
     fn publish_view(&self) {
         if !self.has_failed {
-            self.shared.view.store(self.state_machine.view());
+            self.shared.published.publish_view(self.state_machine.view());
         }
     }
 
@@ -532,41 +534,38 @@ impl Applier {
             self.begin_compaction(None);
         }
 
-        shared.membership.store(Arc::clone(self.state_machine.membership()));
-        shared.alarms.store(Arc::clone(self.state_machine.alarms()));
-        let view = self.state_machine.view();
-        let revision = view.revision();
-        let compact_revision = view.compact_revision();
-        self.compact_revision = compact_revision;
+        shared.published.publish_membership(&self.state_machine);
+        shared.published.publish_alarms(&self.state_machine);
         shared.hashes.clear();
-        shared.revoke_stale_tokens(self.state_machine.auth());
-        shared.publish_auth_with_view(self.state_machine.auth(), view);
-        shared.lease_table.store(Arc::new(self.state_machine.leases().clone()));
+        self.revoke_stale_tokens();
+        shared.published.publish_snapshot(&self.state_machine);
         self.publish_archive_checkpoint();
 
-        shared.watch.skip_to(revision);
-        if compact_revision > 0 {
-            shared.watch.report_compaction(compact_revision);
+        let view = shared.published.view();
+        self.compact_revision = view.compact_revision();
+        shared.watch.skip_to(view.revision());
+        if self.compact_revision > 0 {
+            shared.watch.report_compaction(self.compact_revision);
         }
 
-        shared.status.applied.store(self.applied_index.0, Ordering::Release);
+        shared.published.publish_applied_index(self.applied_index);
         shared.update_transport();
     }
 
     /// Hands a checkpoint of the key index to the index writer. Does nothing during a compaction;
     /// the writer will ask again.
-    fn take_index_checkpoint(&self) {
+    fn take_index_checkpoint(&self, slot: &CheckpointSlot) {
         let must_postpone = self.state_machine.is_compacting()
             && !self.shared.hooks.has_planted_bug(SafetyStep::CheckpointAfterCompaction);
         if !must_postpone && !self.has_failed {
-            *self.shared.index_checkpoint.lock() = Some(self.state_machine.index_checkpoint());
+            *slot.lock() = Some(self.state_machine.index_checkpoint());
         }
     }
 
     /// Requests the snapshot that keeps an older etcd from replaying entries of a newer version.
     /// Must be called before the lower cluster version is published.
     fn take_downgrade_snapshot(&self) {
-        self.shared.status.downgrade_index.store(self.applied_index.0, Ordering::Release);
+        self.shared.published.hold_storage_version_until_snapshot(self.applied_index);
         self.take_snapshot();
     }
 

@@ -1,34 +1,35 @@
 //! Creates and connects the [`Part`]s of a booted member, without starting any threads.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use arc_swap::ArcSwap;
 use mainstay_apply::StateMachine;
 use mainstay_apply::quota::Quota;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
 use mainstay_lease::LeaseTimerOptions;
 use mainstay_raft_node::RaftNode;
-use mainstay_types::Index;
 use mainstay_types::limits::PROPOSALS_WAITING_MAX;
 use parking_lot::Mutex;
 
+use crate::admission::Admission;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::{ApplyCommand, ApplyHandle};
+use crate::apply::published_state::PublishedState;
 use crate::apply::{Applier, ApplyLoop};
 use crate::consensus::Consensus;
 use crate::consensus::command::Command;
 use crate::consensus::events::EventQueue;
 use crate::consensus::raft_lock::{ConsensusLoop, RaftLock};
+use crate::consensus::status::ConsensusStatus;
 use crate::hooks::RuntimeHooks;
 use crate::leader::background::BackgroundTasks;
 use crate::leader::leases::LeaseTimers;
 use crate::options::RuntimeOptions;
+use crate::peers::compatibility::PeerCompatibility;
 use crate::peers::transport::Transport;
-use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
-use crate::shared::{AtomicStatus, RequestIdGenerator, Shared};
+use crate::request_ids::RequestIdGenerator;
+use crate::shared::Shared;
 use crate::startup::boot::BootedMember;
 use crate::stats::Stats;
 use crate::storage::committer::{Committer, OnlineDefrag, SmallCommitLimiter};
@@ -42,7 +43,6 @@ use crate::threads::part::Part;
 use crate::threads::queue::{Receiver, Sender, bounded};
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopSignal;
-use crate::watch::history::ViewHistory;
 use crate::watch::{self, WatchDeps};
 
 /// The external dependencies of a member, which the simulator replaces.
@@ -126,7 +126,7 @@ impl AssembledMember {
             is_new,
             ..
         } = booted;
-        let stats = Arc::new(new_stats(&options));
+        let stats = Arc::new(Stats::new(&options));
         let stop_signal = StopSignal::default();
         let space_monitor = new_space_monitor(&options, &disk);
 
@@ -136,9 +136,9 @@ impl AssembledMember {
         let (hashes, hasher) = CompactionHashes::new();
         let (log_reads, log_read_queue) = bounded(1);
 
-        let view = Arc::new(ArcSwap::new(state_machine.view()));
+        let published = Arc::new(PublishedState::new(&state_machine, applied_index));
         let watch_deps = WatchDeps {
-            history: Arc::new(ViewHistory(Arc::clone(&view))),
+            history: published.clone(),
             clock: Arc::clone(&clock),
             stats: Arc::clone(&stats),
             progress_interval: options.watch_progress_interval,
@@ -168,21 +168,14 @@ impl AssembledMember {
 
         let shared = Arc::new(Shared {
             identity,
-            status: AtomicStatus::default(),
-            view,
-            lease_table: ArcSwap::from_pointee(state_machine.leases().clone()),
-            membership: ArcSwap::new(Arc::clone(state_machine.membership())),
-            alarms: ArcSwap::new(Arc::clone(state_machine.alarms())),
-            auth: ArcSwap::new(Arc::clone(state_machine.auth())),
-            snapshot_install_lock: Mutex::default(),
+            status: ConsensusStatus::default(),
+            published,
             tokens: options
                 .simple_token_ttl
                 .map(|ttl| SimpleTokens::new(ttl, Arc::clone(&options.client_limits))),
-            auth_changes: tokio::sync::watch::channel(0).0,
             backend,
             pending_proposals: PendingProposals::new(),
-            proposal_window: ProposalWindow::new(options.limits.proposals),
-            read_permits: tokio::sync::Semaphore::new(PROPOSALS_WAITING_MAX / 4),
+            admission: Admission::new(options.limits.proposals),
             consensus: raft_lock,
             log,
             apply,
@@ -195,22 +188,18 @@ impl AssembledMember {
             watched_threads: Arc::default(),
             stop: stop_signal,
             space: space_monitor,
-            quorum_depends_on_full_disk: Mutex::default(),
             request_ids: RequestIdGenerator::new(identity.member, clock.wall()),
             clock,
             events: EventQueue::default(),
             hashes,
-            index_checkpoint: Mutex::default(),
             transport,
             disk,
             hooks,
-            incompatible_peers: Mutex::default(),
-            outdated_peers: Mutex::default(),
-            warned_peers: Mutex::default(),
+            peer_compatibility: PeerCompatibility::default(),
             initial_members: if is_new { options.bootstrap.members() } else { &[] }.to_vec(),
             options,
         });
-        init_shared(&shared, applied_index, booted.needs_snapshot);
+        init_shared(&shared, booted.needs_snapshot);
 
         let parts: MemberParts = vec![
             (PartName::Log, Box::new(log_loop)),
@@ -265,12 +254,10 @@ impl AssembledMember {
 }
 
 /// Initializes the shared state before the first thread reads it.
-fn init_shared(shared: &Arc<Shared>, applied_index: Index, needs_snapshot: bool) {
+fn init_shared(shared: &Arc<Shared>, needs_snapshot: bool) {
     if needs_snapshot {
         shared.apply.take_snapshot();
     }
-    shared.status.applied.store(applied_index.0, Ordering::Release);
-    shared.publish_auth(&shared.auth.load_full());
     shared.update_transport();
     page_damage::register_handler(shared);
 }
@@ -278,14 +265,6 @@ fn init_shared(shared: &Arc<Shared>, applied_index: Index, needs_snapshot: bool)
 fn new_raft_lock() -> (Arc<RaftLock>, Receiver<Command>) {
     let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
     (Arc::new(RaftLock::new(sender)), commands)
-}
-
-fn new_stats(options: &RuntimeOptions) -> Stats {
-    Stats {
-        archive: options.archive.clone(),
-        cluster_events: options.events.clone(),
-        ..Stats::default()
-    }
 }
 
 /// Opens the reserve file and creates the disk space monitor.

@@ -18,10 +18,10 @@ mod peers;
 pub(crate) mod raft_lock;
 mod reads;
 mod rounds;
+pub(crate) mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
@@ -42,6 +42,7 @@ use command::{Command, LoopControl, ReadReplySender};
 use raft_lock::CommandProcessor;
 use reads::CommitWaiter;
 use rounds::ReplicationPacer;
+use status::StatusUpdate;
 
 /// Maximum number of commands processed per batch. A single WAL write covers all of them.
 const COMMANDS_PER_BATCH_MAX: usize = 4096;
@@ -120,7 +121,7 @@ impl Consensus {
         commands: Receiver<Command>,
     ) -> Consensus {
         let next_tick = shared.clock.now() + shared.options.tick;
-        let applied_index = Index(shared.status.applied.load(Ordering::Acquire));
+        let applied_index = shared.published.applied_index();
         let should_advance_ticks = shared.options.initial_election_tick_advance;
 
         Consensus {
@@ -204,7 +205,7 @@ impl Consensus {
     /// drain the queue afterwards, because proposals were queued without a wake-up until now.
     fn submit_deferred_proposals(&mut self) {
         self.next_round_at = None;
-        self.shared.status.is_waiting_for_round.store(false, Ordering::SeqCst);
+        self.shared.consensus.set_waiting_for_round(false);
         for command in std::mem::take(&mut self.deferred_proposals) {
             self.execute_command(command);
         }
@@ -327,7 +328,7 @@ impl Consensus {
             Effect::ReadReady { ctx, index } => self.on_read_confirmed(ctx, index),
             Effect::Refuse { id, reason } => {
                 tracing::debug!(%reason, "proposal refused");
-                self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+                self.shared.stats.proposals_failed.inc();
                 self.shared.pending_proposals.complete(id, Err(RequestError::TooManyRequests));
             }
             // The apply thread takes the snapshot of its current state, at this index or later.
@@ -370,7 +371,7 @@ impl Consensus {
         }
 
         self.next_round_at = Some(now + interval);
-        self.shared.status.is_waiting_for_round.store(true, Ordering::SeqCst);
+        self.shared.consensus.set_waiting_for_round(true);
         self.next_round_at
     }
 
@@ -393,7 +394,7 @@ impl Consensus {
     fn poll_applied_index(&mut self) {
         // Load the applied index before draining the events. The applier queues a configuration
         // change's event before it advances the index, so Raft always sees the event first.
-        let applied_index = Index(self.shared.status.applied.load(Ordering::Acquire));
+        let applied_index = self.shared.published.applied_index();
         self.drain_events();
         if applied_index > self.applied_index {
             self.applied_index = applied_index;
@@ -406,8 +407,9 @@ impl Consensus {
         self.count_late_heartbeats(now);
         self.feed(RaftInput::DiskFull(self.shared.space.is_full()));
         self.feed(RaftInput::Tick);
-        *self.shared.quorum_depends_on_full_disk.lock() =
-            self.raft_node.quorum_depends_on_full_disk();
+        self.shared
+            .status
+            .set_quorum_depends_on_full_disk(self.raft_node.quorum_depends_on_full_disk());
         self.log.retain_entries_from(self.raft_node.oldest_entry_for_followers());
 
         self.drop_cancelled_reads();
@@ -458,12 +460,6 @@ impl Consensus {
         let status = self.raft_node.status();
         self.log_role(status.role, status.term);
 
-        let shared_status = &self.shared.status;
-        let leader = status.leader.unwrap_or(MemberId::NONE);
-        shared_status.term.store(status.term.0, Ordering::Release);
-        shared_status.committed.store(status.commit.0, Ordering::Release);
-        shared_status.leader.store(leader.0, Ordering::Release);
-
         // The view of a cluster's only member is linearizable once it includes everything committed
         // earlier: the log replayed at startup, and anything that a removed member may have
         // applied. This does not hold with a learner, which may apply entries first, even its own
@@ -475,8 +471,13 @@ impl Consensus {
             is_only_member.then(|| self.only_member_since.unwrap_or(status.commit));
         let is_view_linearizable =
             self.only_member_since.is_some_and(|index| self.applied_index >= index);
-        shared_status.is_only_member.store(is_view_linearizable, Ordering::Release);
-        shared_status.is_lone_leader.store(is_lone_leader, Ordering::Release);
+        self.shared.status.publish(&StatusUpdate {
+            term: status.term,
+            leader: status.leader,
+            commit_index: status.commit,
+            is_view_linearizable,
+            is_lone_leader,
+        });
 
         self.shared.consensus.restrict_to_consensus_thread(self.is_stopping);
     }

@@ -10,9 +10,9 @@ mod cluster;
 mod leases;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use arc_swap::Guard;
 use bytes::{Bytes, BytesMut};
 use mainstay_apply::{Alarms, ApplyReply, AuthInfo};
 use mainstay_backend::Backend;
@@ -20,7 +20,7 @@ use mainstay_limits::Limit;
 use mainstay_membership::Membership;
 use mainstay_mvcc::{KvHash, MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
+use mainstay_types::{Index, MemberId, Term, Version};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -116,17 +116,17 @@ impl MemberHandle {
     /// Returns the newest published view of the key space. Views are published before replies are
     /// sent, so the view contains everything acknowledged before the call.
     pub fn view(&self) -> Arc<View> {
-        self.shared.view.load_full()
+        self.shared.published.owned_view()
     }
 
     /// Returns the current term, leader, commit index and applied index.
     pub fn raft_status(&self) -> PublishedRaftStatus {
         let status = &self.shared.status;
         PublishedRaftStatus {
-            term: Term(status.term.load(Ordering::Acquire)),
-            leader: MemberId(status.leader.load(Ordering::Acquire)),
-            committed: Index(status.committed.load(Ordering::Acquire)),
-            applied: Index(status.applied.load(Ordering::Acquire)),
+            term: status.term(),
+            leader: status.leader(),
+            committed: status.commit_index(),
+            applied: self.shared.published.applied_index(),
         }
     }
 
@@ -167,39 +167,35 @@ impl MemberHandle {
     pub async fn read_barrier(&self) -> Result<(), RequestError> {
         // A cluster's only member cannot be deposed, and it publishes its view before replying, so
         // its current view is linearizable.
-        if self.shared.status.is_only_member.load(Ordering::Acquire) {
+        if self.shared.status.is_view_linearizable() {
             // Clients and load balancers use such reads as health checks, and a member whose WAL is
             // stuck must not look healthy.
             return if self.is_log_stuck() { self.wait_for_log_sync().await } else { Ok(()) };
         }
 
         let start = self.shared.clock.now();
-        let permits = &self.shared.read_permits;
-        let _permit = match permits.try_acquire() {
-            Ok(permit) => permit,
+        let admission = &self.shared.admission;
+        let _permit = match admission.try_admit_read() {
+            Some(permit) => permit,
             // Boxed so that this rare path does not enlarge the future of every read.
-            Err(_) => Box::pin(tokio::time::timeout(self.request_timeout(), permits.acquire()))
+            None => Box::pin(tokio::time::timeout(self.request_timeout(), admission.admit_read()))
                 .await
-                .map_err(|_| self.classify_timeout(start))?
-                .expect("the semaphore is never closed"),
+                .map_err(|_| self.classify_timeout(start))?,
         };
 
         let (reply_sender, reply_receiver) = ReadReplySender::new();
         self.send_batched(Command::Read { reply_sender })?;
         let result = self.recv_with_timeout(start, reply_receiver).await;
         if result == Err(RequestError::Timeout) {
-            self.shared.stats.slow_read_indexes.inc();
-            self.warn_about_read_timeout();
+            self.report_read_timeout();
         }
         result?
     }
 
-    /// Warns about a read timeout at most once per second, since thousands may occur together.
-    fn warn_about_read_timeout(&self) {
-        let now_secs = self.shared.clock.now().as_secs();
-        let last_logged_secs =
-            self.shared.status.read_timeout_logged_at.swap(now_secs, Ordering::Relaxed);
-        if last_logged_secs != now_secs {
+    /// Counts a read timeout. Warns at most once per second, since thousands may occur together.
+    fn report_read_timeout(&self) {
+        let is_first_in_second = self.shared.stats.record_read_timeout(self.shared.clock.now());
+        if is_first_in_second {
             tracing::warn!(
                 timeout = ?self.request_timeout(),
                 "timed out waiting for read index response (local node might have slow network)"
@@ -266,7 +262,7 @@ impl MemberHandle {
             match reply {
                 Ok(_) => guard.disarm(),
                 Err(_) => {
-                    handle.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+                    handle.shared.stats.proposals_failed.inc();
                 }
             }
             reply?
@@ -301,7 +297,7 @@ impl MemberHandle {
         match reply {
             Ok(_) => guard.disarm(),
             Err(_) => {
-                self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+                self.shared.stats.proposals_failed.inc();
             }
         }
         reply?
@@ -322,14 +318,14 @@ impl MemberHandle {
         field: RequestField,
         message: &M,
     ) -> Result<NewProposal, RequestError> {
-        let id = self.shared.next_request_id();
+        let id = self.shared.request_ids.next();
         let data = encode_request(id, auth_info, field, message);
         if data.len() as u64 > self.shared.options.max_request_bytes {
             return Err(RequestError::TooLarge);
         }
 
         self.check_apply_backlog()?;
-        match self.shared.proposal_window.try_acquire(data.len()) {
+        match self.shared.admission.try_admit_proposal(data.len()) {
             Some(permit) => self.queue_proposal(id, data, permit).map(NewProposal::Queued),
             None => Ok(NewProposal::Blocked { id, data }),
         }
@@ -345,11 +341,11 @@ impl MemberHandle {
             NewProposal::Blocked { id, data } => (id, data),
         };
 
-        let permit_future = self.shared.proposal_window.acquire(data.len());
+        let permit_future = self.shared.admission.admit_proposal(data.len());
         // Boxed so that this rare path does not enlarge the future of every write.
         let result = Box::pin(tokio::time::timeout(self.request_timeout(), permit_future)).await;
         let Ok(permit) = result else {
-            self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+            self.shared.stats.proposals_failed.inc();
             return Err(RequestError::Timeout);
         };
         self.queue_proposal(id, data, permit)
@@ -365,7 +361,7 @@ impl MemberHandle {
         // give up while Raft is stalled release their permits, but their proposals stay queued.
         if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
             self.options().client_limits.record_refusal(Limit::Memory, "");
-            self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+            self.shared.stats.proposals_failed.inc();
             return Err(RequestError::TooManyRequests);
         }
 
@@ -539,7 +535,7 @@ impl MemberHandle {
 
     /// Returns the members, cluster version and downgrade state as of the last applied entry.
     pub fn membership(&self) -> Arc<Membership> {
-        self.shared.membership.load_full()
+        self.shared.published.owned_membership()
     }
 
     /// Returns the storage version, or `None` for version 3.5, which has no such concept.
@@ -547,17 +543,12 @@ impl MemberHandle {
     /// It follows the cluster version, except that a downgrade lowers it only once the older etcd
     /// can start from this directory. Operators wait for that change.
     pub fn storage_version(&self) -> Option<Version> {
-        let mut version = self.membership().version()?;
-        let is_downgrading = self.shared.status.downgrade_index.load(Ordering::Acquire) != 0;
-        if is_downgrading && version < ETCD_VERSION.without_patch() {
-            version.minor += 1;
-        }
-        (version >= Version::major_minor(3, 6)).then_some(version)
+        self.shared.published.storage_version()
     }
 
     /// Returns the active alarms as of the last applied entry.
     pub fn alarms(&self) -> Arc<Alarms> {
-        self.shared.alarms.load_full()
+        Guard::into_inner(self.shared.published.alarms())
     }
 
     /// Returns the number of proposals that are waiting for a response.
@@ -567,12 +558,12 @@ impl MemberHandle {
 
     /// Returns the number of leader changes seen since startup.
     pub fn leader_changes(&self) -> u64 {
-        self.shared.status.leader_changes.load(Ordering::Relaxed)
+        self.shared.stats.leader_changes.get()
     }
 
     /// Returns the number of proposals that have failed on this member since startup.
     pub fn proposals_failed(&self) -> u64 {
-        self.shared.status.proposals_failed.load(Ordering::Relaxed)
+        self.shared.stats.proposals_failed.get()
     }
 
     fn check_apply_backlog(&self) -> Result<(), RequestError> {
@@ -605,7 +596,7 @@ impl MemberHandle {
 
         // A replication round clears this flag before draining the queue, and the proposal is
         // already queued. So if the flag is still set, the next round will see the proposal.
-        if is_proposal && self.shared.status.is_waiting_for_round.load(Ordering::SeqCst) {
+        if is_proposal && self.shared.consensus.is_waiting_for_round() {
             return Ok(());
         }
 

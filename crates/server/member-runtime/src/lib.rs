@@ -21,6 +21,7 @@
 //! and then `consensus.rs`, `storage/log_thread.rs` and `apply.rs`. To follow a watch, read
 //! `watch.rs`.
 
+mod admission;
 mod apply;
 mod archive;
 mod assembly;
@@ -28,14 +29,13 @@ mod consensus;
 mod delays;
 mod handle;
 mod hooks;
-mod incompatible_peer;
 mod leader;
 mod options;
 pub mod peer_stats;
 mod peers;
-mod proposal_window;
 mod replies;
 mod request;
+mod request_ids;
 mod shared;
 pub mod simulation;
 mod startup;

@@ -5,14 +5,17 @@
 //! each declared metric is also its `# HELP` text.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mainstay_apply::{ApplyError, ApplyOp, ApplyReply, LeaseChange};
-use mainstay_metrics::{Gauge, Histogram};
+use mainstay_metrics::{Counter, Gauge, Histogram};
 use mainstay_mvcc::MvccOpCounts;
 use mainstay_types::limits::METRIC_REASONS_MAX;
 use parking_lot::Mutex;
+
+use crate::options::RuntimeOptions;
 
 /// Counts of rare events, by reason.
 #[derive(Debug, Default)]
@@ -165,6 +168,12 @@ mainstay_metrics::declare! {
         lease_ttl: Histogram(1.0, 2.0, 24) = "etcd_debugging_lease_ttl_total",
     }
     others {
+        /// `etcd_server_leader_changes_seen_total`.
+        pub(crate) leader_changes: Counter,
+        /// `etcd_server_proposals_failed_total`.
+        pub(crate) proposals_failed: Counter,
+        /// When a read last timed out, in seconds on the member's clock.
+        last_read_timeout_secs: AtomicU64,
         /// `etcd_server_learner_promote_failures`, by reason.
         pub learners_not_promoted: ReasonCounts,
         /// `etcd_server_apply_duration_seconds`, indexed by [`ApplyOp`].
@@ -187,6 +196,20 @@ mainstay_metrics::declare! {
 }
 
 impl Stats {
+    pub(crate) fn new(options: &RuntimeOptions) -> Stats {
+        Stats {
+            archive: options.archive.clone(),
+            cluster_events: options.events.clone(),
+            ..Stats::default()
+        }
+    }
+
+    /// Counts a linearizable read that timed out. Returns whether it is the first in this second.
+    pub(crate) fn record_read_timeout(&self, now: Duration) -> bool {
+        self.slow_read_indexes.inc();
+        self.last_read_timeout_secs.swap(now.as_secs(), Ordering::Relaxed) != now.as_secs()
+    }
+
     /// Records the metrics for an entry that took `elapsed` to apply.
     pub(crate) fn record_applied(
         &self,

@@ -173,7 +173,7 @@ impl Applier {
         self.next_compaction_step_at = None;
         self.shared.committer.set_compacting(false);
         // Publish a new view, because the old one still pins the compacted rows.
-        self.shared.view.store(self.state_machine.view());
+        self.publish_view();
 
         let Some(progress) = self.compaction.take() else { return };
         let elapsed = self.shared.clock.now().saturating_sub(progress.start_time);

@@ -7,18 +7,23 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mainstay_apply::IndexCheckpoint;
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::Index;
+use parking_lot::Mutex;
 
 use crate::hooks::{RuntimeHooks, SafetyStep};
 use crate::threads::queue::{Receiver, Sender, bounded};
+
+/// Where the applier leaves a checkpoint of the key index for the index writer to collect.
+pub(crate) type CheckpointSlot = Arc<Mutex<Option<IndexCheckpoint>>>;
 
 /// A command for the apply thread.
 pub(crate) enum ApplyCommand {
     Apply(Vec<Entry>),
     TakeSnapshot,
     /// Take a checkpoint of the key index.
-    TakeIndexCheckpoint,
+    TakeIndexCheckpoint(CheckpointSlot),
     /// Install a snapshot from the leader whose database is already on disk.
     InstallSnapshot(Snapshot),
     /// Republish the view, because its rows may have been committed to the file since.
@@ -87,8 +92,8 @@ impl ApplyHandle {
         }
     }
 
-    pub(crate) fn take_index_checkpoint(&self) {
-        self.send_deduplicated(ApplyCommand::TakeIndexCheckpoint);
+    pub(crate) fn take_index_checkpoint(&self, slot: CheckpointSlot) {
+        self.send_deduplicated(ApplyCommand::TakeIndexCheckpoint(slot));
     }
 
     /// Queues a command, replacing any queued command of the same kind.

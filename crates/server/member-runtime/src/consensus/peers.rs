@@ -1,6 +1,5 @@
 //! Handles peer messages, snapshot transfers and leader changes.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
@@ -20,7 +19,7 @@ const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Consensus {
     pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
-        self.shared.status.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.shared.consensus.release_peer_message_bytes(bytes);
         if std::mem::take(&mut self.should_advance_ticks) {
             self.advance_election_ticks();
         }
@@ -59,9 +58,9 @@ impl Consensus {
 
     fn feed_peer_message(&mut self, mut message: Message) {
         let carries_replicated_data = matches!(message.kind, MessageKind::App | MessageKind::Snap);
-        if carries_replicated_data && self.shared.outdated_peers.lock().contains(&message.from) {
+        if carries_replicated_data && self.shared.peer_compatibility.is_outdated(message.from) {
             // The message may have passed the version check just before auth was enabled.
-            if self.shared.status.auth_enabled.load(Ordering::Acquire) {
+            if self.shared.published.is_auth_enabled_without_waiting() {
                 return;
             }
             self.auth_barrier.admit(&mut message, self.applied_index, self.raft_node.status().last);
@@ -96,14 +95,7 @@ impl Consensus {
                     self.feed(RaftInput::ConfChangeApplied { index, change });
                 }
                 MemberEvent::SnapshotTaken { index } => {
-                    let clear_if_covered =
-                        |required_index| (required_index <= index.0).then_some(0);
-                    let downgrade_index = &self.shared.status.downgrade_index;
-                    let _ = downgrade_index.fetch_update(
-                        Ordering::AcqRel,
-                        Ordering::Acquire,
-                        clear_if_covered,
-                    );
+                    self.shared.published.record_saved_snapshot(index);
                     self.feed(RaftInput::SnapshotTaken { index });
                 }
                 MemberEvent::SnapshotReady { to, snapshot, db } => {
@@ -226,7 +218,7 @@ impl Consensus {
         }
         // A leader steps down within its term only if it lost the quorum or was removed.
         if previous_role_and_term == Some((Role::Leader, term))
-            && self.shared.membership.load().voters().contains(&local_id)
+            && self.shared.published.membership().voters().contains(&local_id)
         {
             mainstay_events::emit!(
                 self.shared.options.events,
@@ -243,7 +235,6 @@ impl Consensus {
         let (old_leader, old_term) =
             std::mem::replace(&mut self.last_logged_leader, (leader, term));
         let local_id = self.shared.identity.member;
-        let shared_status = &self.shared.status;
         self.shared.stats.round_interval_micros.set(0);
 
         if leader == MemberId::NONE {
@@ -260,9 +251,8 @@ impl Consensus {
             self.shared.leases.set_leader_term((role == Role::Leader).then_some(term));
         }
         if leader != MemberId::NONE {
-            let now_ms = u64::try_from(self.shared.clock.now().as_millis()).unwrap_or(u64::MAX);
-            shared_status.leader_since_ms.store(now_ms, Ordering::Release);
-            shared_status.leader_changes.fetch_add(1, Ordering::Relaxed);
+            self.shared.status.record_election(self.shared.clock.now());
+            self.shared.stats.leader_changes.inc();
         }
     }
 

@@ -17,8 +17,10 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 
+use mainstay_raft::Message;
+use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::consensus::command::{Command, LoopControl};
@@ -52,6 +54,8 @@ pub(crate) trait CommandProcessor: Any + Send {
 pub(crate) struct RaftLock {
     commands: Sender<Command>,
     proposal_bytes: AtomicU64,
+    peer_message_bytes: AtomicUsize,
+    is_waiting_for_round: AtomicBool,
     state: Mutex<Option<Box<dyn CommandProcessor>>>,
     /// Whether input has arrived that the lock holder may have missed.
     needs_queue_recheck: AtomicBool,
@@ -65,6 +69,8 @@ impl RaftLock {
         RaftLock {
             commands,
             proposal_bytes: AtomicU64::new(0),
+            peer_message_bytes: AtomicUsize::new(0),
+            is_waiting_for_round: AtomicBool::new(false),
             state: Mutex::new(None),
             needs_queue_recheck: AtomicBool::new(false),
             consensus_thread_only: AtomicBool::new(true),
@@ -100,6 +106,38 @@ impl RaftLock {
     /// Subtracts the size of a proposal that is no longer waiting for Raft.
     pub(crate) fn release_proposal_bytes(&self, bytes: u64) {
         self.proposal_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Queues a message of size `bytes` without a wake-up, unless the queued messages already
+    /// exceed [`PEER_INBOX_BYTES_MAX`].
+    pub(crate) fn try_send_peer_message(
+        &self,
+        message: Message,
+        bytes: usize,
+    ) -> Result<(), TrySendError> {
+        let queued_bytes = self.peer_message_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let result = if queued_bytes > PEER_INBOX_BYTES_MAX {
+            Err(TrySendError::Full)
+        } else {
+            self.try_send_without_wakeup(Command::Peer { message, bytes })
+        };
+        result.inspect_err(|_| self.release_peer_message_bytes(bytes))
+    }
+
+    /// Subtracts the size of a peer message that is no longer waiting for Raft.
+    pub(super) fn release_peer_message_bytes(&self, bytes: usize) {
+        self.peer_message_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns whether this leader is waiting for its next replication round. If so, proposals need
+    /// no wake-up, because the log thread processes them when the round is due.
+    pub(crate) fn is_waiting_for_round(&self) -> bool {
+        self.is_waiting_for_round.load(Ordering::SeqCst)
+    }
+
+    /// Starts or ends the wait for a round. After ending it, the caller must drain the queue.
+    pub(super) fn set_waiting_for_round(&self, is_waiting: bool) {
+        self.is_waiting_for_round.store(is_waiting, Ordering::SeqCst);
     }
 
     /// Stops the consensus thread once the queued commands have been processed.

@@ -81,7 +81,7 @@ impl ArchiveSource for MemberArchiveSource {
     }
 
     fn database(&self) -> Result<DatabaseImage, ArchiveSourceError> {
-        if self.shared.alarms.load().has_type(AlarmType::Corrupt) {
+        if self.shared.published.alarms().has_type(AlarmType::Corrupt) {
             return Err(unavailable_error("no base is created during a CORRUPT alarm"));
         }
 
@@ -99,13 +99,13 @@ impl ArchiveSource for MemberArchiveSource {
     }
 
     fn takeover_rank(&self) -> u32 {
-        let membership = self.shared.membership.load();
+        let membership = self.shared.published.membership();
         let local_id = self.shared.identity.member;
         membership.members().filter(|member| member.id < local_id).count() as u32
     }
 
     fn member_count(&self) -> u32 {
-        self.shared.membership.load().members().count() as u32
+        self.shared.published.membership().members().count() as u32
     }
 }
 

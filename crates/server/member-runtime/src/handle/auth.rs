@@ -1,7 +1,6 @@
 //! Users, roles and tokens, as of the last applied entry.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use mainstay_apply::AuthStore;
 use tokio::sync::watch;
@@ -11,20 +10,18 @@ use super::MemberHandle;
 impl MemberHandle {
     /// Returns whether clients are required to authenticate.
     pub fn auth_enabled(&self) -> bool {
-        self.shared.wait_for_installed_auth();
-        self.shared.status.auth_enabled.load(Ordering::Acquire)
+        self.shared.published.is_auth_enabled()
     }
 
     /// Returns the users, roles and authentication status as of the last applied entry.
     pub fn auth(&self) -> Arc<AuthStore> {
-        self.shared.wait_for_installed_auth();
-        self.shared.auth.load_full()
+        self.shared.published.auth()
     }
 
     /// Returns a counter that changes whenever [`MemberHandle::auth`] does. After a change,
     /// [`MemberHandle::auth`] returns the new state.
     pub fn auth_changes(&self) -> watch::Receiver<u64> {
-        self.shared.auth_changes.subscribe()
+        self.shared.published.subscribe_to_auth_changes()
     }
 
     /// Returns the user that a simple token belongs to, and resets the token's TTL. Returns `None`

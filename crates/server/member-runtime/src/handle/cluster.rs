@@ -9,7 +9,6 @@ use mainstay_apply::ApplyReply;
 use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_raft::{ConfChange, ConfChangeKind, Message, MessageKind, PeerStatus};
-use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use mainstay_types::{Index, MemberId, ServerVersion};
 use tokio::sync::oneshot;
 
@@ -52,18 +51,7 @@ impl MemberHandle {
         let entry_bytes: usize = message.entries.iter().map(|entry| entry.data.len() + 64).sum();
         let snapshot_bytes = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len());
         let bytes = MESSAGE_OVERHEAD_BYTES + entry_bytes + snapshot_bytes + message.context.len();
-        let inbox_bytes = &self.shared.status.inbox_bytes;
-        if inbox_bytes.fetch_add(bytes, Ordering::Relaxed) > PEER_INBOX_BYTES_MAX {
-            inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(RequestError::TooManyRequests);
-        }
-
-        let result =
-            self.shared.consensus.try_send_without_wakeup(Command::Peer { message, bytes });
-        if result.is_err() {
-            inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        }
-        result.map_err(to_request_error)
+        self.shared.consensus.try_send_peer_message(message, bytes).map_err(to_request_error)
     }
 
     /// Processes the messages queued by [`MemberHandle::enqueue_message`], on the calling thread if
@@ -167,7 +155,7 @@ impl MemberHandle {
 
     /// Returns whether this id belonged to a removed member. Such an id may never join again.
     pub fn is_removed(&self, member: MemberId) -> bool {
-        self.shared.membership.load().is_removed(member)
+        self.shared.published.membership().is_removed(member)
     }
 
     /// Stops this member, because a peer reported that it was removed from the cluster.
@@ -208,7 +196,7 @@ impl MemberHandle {
             MembershipChange::Promote(_) | MembershipChange::Remove(_) => {}
         }
 
-        let id = self.shared.next_request_id();
+        let id = self.shared.request_ids.next();
         let reply_receiver = self.shared.pending_proposals.register(id);
         let guard = PendingProposalGuard::new(&self.shared.pending_proposals, id);
         self.send(Command::ProposeChange { id, change: to_conf_change(change, id, is_learner) })?;
@@ -248,7 +236,7 @@ impl MemberHandle {
             "leadership transfer starting"
         );
 
-        if !self.shared.status.can_checkpoint_leases.load(Ordering::Acquire)
+        if !self.shared.peer_compatibility.can_checkpoint_leases()
             && let Err(error) = self.clear_lease_checkpoints().await
         {
             tracing::warn!(%error, "cannot clear lease checkpoints for the next leader");
@@ -324,10 +312,7 @@ impl MemberHandle {
     /// were disconnected.
     pub(super) fn classify_timeout(&self, start: Duration) -> RequestError {
         let shared = &self.shared;
-        let elected_at =
-            Duration::from_millis(shared.status.leader_since_ms.load(Ordering::Acquire));
-        let leader_lost_at = elected_at.saturating_sub(2 * shared.options.election_timeout);
-        if start > leader_lost_at && start < elected_at {
+        if shared.status.was_leader_elected_within(start, 2 * shared.options.election_timeout) {
             return RequestError::TimeoutLeaderFailed;
         }
 

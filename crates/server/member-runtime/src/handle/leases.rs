@@ -1,7 +1,6 @@
 //! Leases: renewals, remaining times and checkpoints.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_apply::AuthInfo;
@@ -20,12 +19,12 @@ impl MemberHandle {
     /// Returns a lease id that is unique in the cluster: a request id with its sign bit cleared
     /// (semantics 7.1).
     pub fn next_lease_id(&self) -> LeaseId {
-        LeaseId((self.shared.next_request_id() & (i64::MAX as u64)) as i64)
+        LeaseId((self.shared.request_ids.next() & (i64::MAX as u64)) as i64)
     }
 
     /// Returns the leases with their keys, as of the published view.
     pub fn lease_table(&self) -> Arc<LeaseTable> {
-        self.shared.lease_table.load_full()
+        self.shared.published.lease_table()
     }
 
     /// Returns whether `user` may write all keys attached to `lease`, or `None` if this member does
@@ -110,7 +109,7 @@ impl MemberHandle {
         let shared = Arc::clone(&self.shared);
         self.run_on_read_pool(move || {
             let list_by_id =
-                || shared.lease_table.load_full().leases().map(|lease| lease.id).collect();
+                || shared.published.lease_table().leases().map(|lease| lease.id).collect();
             shared.leases.ids_by_expiry().unwrap_or_else(list_by_id)
         })
         .await
@@ -123,7 +122,7 @@ impl MemberHandle {
     /// after a quorum has confirmed this leader. Half of the time is a margin for inexact clocks.
     fn may_have_lost_leadership(&self) -> bool {
         let shared = &self.shared;
-        !shared.status.is_lone_leader.load(Ordering::Acquire)
+        !shared.status.is_lone_leader()
             && !shared.leases.is_confirmed_within(shared.options.election_timeout / 2)
             && !shared.hooks.has_planted_bug(SafetyStep::ConfirmLeader)
     }
@@ -163,7 +162,7 @@ impl MemberHandle {
         let is_checkpoint_applied =
             || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining_ttl > 0);
         if !hooks.has_planted_bug(SafetyStep::ClearProposedCheckpoint) || is_checkpoint_applied() {
-            let id = self.shared.next_request_id();
+            let id = self.shared.request_ids.next();
             let field = RequestField::LeaseCheckpoint;
             let data = encode_request(
                 id,

@@ -4,7 +4,6 @@
 //! also revokes expired leases, checkpoints leases, and runs auto-compaction if it is configured.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_apply::quota::Quota;
@@ -13,12 +12,12 @@ use mainstay_proto::{etcdserverpb as pb, membershippb};
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::command::PendingRead;
-use crate::incompatible_peer::IncompatiblePeer;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::{CorruptionChecker, InitialCheckError};
 use crate::leader::full_disk::FullDiskMonitor;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
 use crate::leader::lease_expiry::LeaseExpiry;
+use crate::peers::compatibility::IncompatiblePeer;
 use crate::shared::Shared;
 use crate::storage::log_thread::warn_about_slow_sync;
 use crate::threads::part::{NextTurn, Part};
@@ -145,7 +144,7 @@ impl BackgroundTasks {
     fn compact_if_due(&mut self, is_leader: bool) {
         let Some(compactor) = &mut self.compactor else { return };
         let now = self.shared.clock.now();
-        let current_revision = self.shared.view.load().revision();
+        let current_revision = self.shared.published.view().revision();
         let Some(revision) = compactor.run(now, current_revision, is_leader) else { return };
 
         tracing::info!(revision, "starting auto {} compaction", compactor.mode_name());
@@ -162,7 +161,7 @@ impl BackgroundTasks {
     /// Fails if the initial corruption check fails, or if an incompatible peer blocks startup.
     fn advance_startup(&mut self) -> Result<(), StartupCheckError> {
         let has_published_attributes = self.has_published_attributes();
-        let has_cluster_version = self.shared.membership.load().version().is_some();
+        let has_cluster_version = self.shared.published.membership().version().is_some();
         if has_published_attributes && has_cluster_version && self.poll_caught_up() {
             if self.shared.options.initial_corrupt_check {
                 // This blocks until the peers respond, which is safe because no other
@@ -177,7 +176,7 @@ impl BackgroundTasks {
         let now = self.shared.clock.now();
         if now >= self.started_at + INCOMPATIBLE_PEER_TIMEOUT
             && self.startup_read.is_none()
-            && let Some((_, incompatibility)) = self.shared.incompatible_peers.lock().pop_first()
+            && let Some(incompatibility) = self.shared.peer_compatibility.take_rejection()
         {
             return Err(StartupCheckError::Peer(Box::new(incompatibility)));
         }
@@ -198,7 +197,7 @@ impl BackgroundTasks {
     /// Starts a linearizable read to find out, unless one is already pending.
     fn poll_caught_up(&mut self) -> bool {
         let shared = &self.shared;
-        if shared.status.is_only_member.load(Ordering::Acquire) {
+        if shared.status.is_view_linearizable() {
             return true;
         }
 
@@ -207,7 +206,7 @@ impl BackgroundTasks {
             Some(Err(oneshot::error::TryRecvError::Empty)) => {}
             // The read failed. The next call retries it.
             Some(_) => self.startup_read = None,
-            None if shared.status.leader.load(Ordering::Acquire) == 0 => {}
+            None if !shared.status.has_leader() => {}
             None => self.startup_read = shared.begin_linearizable_read().ok(),
         }
         false
@@ -217,13 +216,13 @@ impl BackgroundTasks {
     /// earlier is unsafe: applying the attributes of an unknown member is a fatal error.
     fn can_publish_attributes(&self) -> bool {
         let shared = &self.shared;
-        let leader = shared.status.leader.load(Ordering::Acquire);
-        leader != 0 && shared.membership.load().member(shared.identity.member).is_some()
+        shared.status.has_leader()
+            && shared.published.membership().member(shared.identity.member).is_some()
     }
 
     fn has_published_attributes(&self) -> bool {
         let options = &self.shared.options;
-        let membership = self.shared.membership.load();
+        let membership = self.shared.published.membership();
         membership.member(self.shared.identity.member).is_some_and(|member| {
             member.name == options.name && member.client_urls == options.client_urls
         })

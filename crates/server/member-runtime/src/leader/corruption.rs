@@ -100,8 +100,8 @@ impl CorruptionChecker {
         let local_id = shared.identity.member;
         tracing::info!("local-member-id" = %local_id, "starting initial corruption check");
         let local_hash = shared
-            .view
-            .load_full()
+            .published
+            .owned_view()
             .hash_kv(0)
             .map_err(|error| InitialCheckError::Hash { local_id, error: Box::new(error) })?;
 
@@ -137,7 +137,7 @@ impl CorruptionChecker {
 
     fn run_periodic_check(&self) -> Result<(), PeriodicCheckError> {
         let shared = &self.shared;
-        let compute_hash = || shared.view.load_full().hash_kv(0);
+        let compute_hash = || shared.published.owned_view().hash_kv(0);
         let hash_before = compute_hash()?;
         let reports = fetch_peer_hashes(shared, hash_before.revision);
         self.shared.catch_up()?;
@@ -228,7 +228,7 @@ impl CorruptionChecker {
 /// Requests the hash at `revision` from all peers concurrently, and waits for the responses.
 fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<PeerHashReport> {
     let local_id = shared.identity.member;
-    let membership = shared.membership.load_full();
+    let membership = shared.published.owned_membership();
     let peer_ids = membership.members().map(|member| member.id).filter(|id| *id != local_id);
     let pending_calls: Vec<_> =
         peer_ids.map(|id| (id, shared.transport.call(id, PeerCall::HashKv { revision }))).collect();

@@ -4,7 +4,6 @@
 //! alarm, which saves the remaining space for deletions. A member whose disk is full exits if it
 //! falls behind the others.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_apply::FULL_DISK_ALARM;
@@ -36,8 +35,8 @@ impl FullDiskMonitor {
     pub(crate) fn run(&mut self, shared: &Shared, has_started: bool) {
         shared.space.refresh();
 
-        let has_alarm = shared.alarms.load().has_full_disk();
-        let needs_alarm = *shared.quorum_depends_on_full_disk.lock();
+        let has_alarm = shared.published.alarms().has_full_disk();
+        let needs_alarm = shared.status.quorum_depends_on_full_disk();
         match needs_alarm {
             Some(true) if !has_alarm => {
                 shared.propose_alarm(AlarmAction::Activate, FULL_DISK_ALARM)
@@ -70,12 +69,11 @@ impl FullDiskMonitor {
     /// cluster is stalled, nothing is committed, so the member keeps serving reads.
     fn has_lagged_too_long(&mut self, shared: &Shared) -> bool {
         let now = shared.clock.now();
-        let status = &shared.status;
         let space_monitor = &shared.space;
         let is_waiting_for_space = space_monitor.is_log_waiting()
             || (space_monitor.is_db_full() && must_wait_for_committer(shared));
-        let is_lagging = is_waiting_for_space
-            && status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire);
+        let is_lagging =
+            is_waiting_for_space && shared.published.applied_index() < shared.status.commit_index();
         self.lagging_since = is_lagging.then(|| self.lagging_since.unwrap_or(now));
 
         let max_lag = MAX_LAG_ELECTION_TIMEOUTS * shared.options.election_timeout;

@@ -10,7 +10,6 @@
 //! Until all peers have confirmed, the leader clears existing checkpoints, including any that an
 //! upstream leader created. It also clears them when the feature gate is off.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_lease::TtlCheckpoint;
@@ -43,7 +42,7 @@ impl LeaseCheckpoints {
         if self.last_logged_support.is_some() || self.cleared_at.is_some() {
             *self = LeaseCheckpoints::default();
         }
-        shared.status.can_checkpoint_leases.store(false, Ordering::Release);
+        shared.peer_compatibility.set_can_checkpoint_leases(false);
     }
 
     /// Creates lease checkpoints if all peers support them, and otherwise clears existing ones.
@@ -59,9 +58,8 @@ impl LeaseCheckpoints {
         let peer_support = self.peers.check(shared, |features| features.lease_checkpoints);
         self.log_support_change(peer_support);
         shared
-            .status
-            .can_checkpoint_leases
-            .store(peer_support == PeerFeatureSupport::All, Ordering::Release);
+            .peer_compatibility
+            .set_can_checkpoint_leases(peer_support == PeerFeatureSupport::All);
         if peer_support == PeerFeatureSupport::All {
             self.unconfirmed_since = None;
             propose_due_lease_checkpoints(shared);

@@ -148,7 +148,7 @@ impl RevocationBatch {
 /// Returns a header that authorizes a proposal as root, or `None` if authentication is
 /// disabled (etcd, `WithRoot`).
 fn root_user_header(shared: &Shared) -> Option<pb::RequestHeader> {
-    let auth = shared.auth.load();
+    let auth = shared.published.auth_without_waiting();
     let build_header = || pb::RequestHeader {
         id: 0,
         username: ROOT_USER.to_owned(),

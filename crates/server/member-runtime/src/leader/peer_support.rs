@@ -53,7 +53,7 @@ impl PeerFeatureTracker {
     ) -> PeerFeatureSupport {
         self.collect_responses();
 
-        let membership = shared.membership.load_full();
+        let membership = shared.published.owned_membership();
         let now = shared.clock.now();
         let local_id = shared.identity.member;
         let peer_ids = || membership.members().map(|member| member.id).filter(|id| *id != local_id);

@@ -2,7 +2,6 @@
 //! (semantics 12). Both tasks need the server versions of all members.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_membership::ClusterDowngrade;
@@ -44,7 +43,7 @@ impl VersionMonitor {
         let mut last_downgrade_check = clock.now();
 
         loop {
-            let version = self.shared.membership.load().version();
+            let version = self.shared.published.membership().version();
             let timeout =
                 if version.is_none() { STARTUP_POLL_INTERVAL } else { CHECK_INTERVAL / 8 };
             let Err(RecvError::Timeout) = stop.recv_timeout(timeout) else { return };
@@ -53,7 +52,7 @@ impl VersionMonitor {
                 continue;
             }
 
-            let term = Term(self.shared.status.term.load(Ordering::Acquire));
+            let term = self.shared.status.term();
             let now = clock.now();
             let current_term_checks = check_times.filter(|times| times.term == term);
             let first_check_at = current_term_checks.map_or(now, |times| times.first_check_at);
@@ -80,7 +79,7 @@ impl VersionMonitor {
     /// the attributes are published before the cluster version is set.
     fn is_leader_with_published_attributes(&self) -> bool {
         let options = &self.shared.options;
-        let membership = self.shared.membership.load();
+        let membership = self.shared.published.membership();
         let local_member = membership.member(self.shared.identity.member);
         self.shared.is_leader()
             && local_member.is_some_and(|local_member| {
@@ -91,7 +90,7 @@ impl VersionMonitor {
     /// Proposes a new cluster version if one is needed. Falls back to [`UNKNOWN_VERSION`] only
     /// once the wait for the members' versions has timed out.
     fn update_version(&self, term: Term, has_timed_out: bool) {
-        let membership = self.shared.membership.load_full();
+        let membership = self.shared.published.owned_membership();
         let server_versions = self.fetch_server_versions();
         let lowest_version = server_versions
             .as_ref()
@@ -114,14 +113,14 @@ impl VersionMonitor {
         if self.shared.catch_up().is_err() {
             return;
         }
-        if *self.shared.membership.load_full() == *membership {
+        if *self.shared.published.owned_membership() == *membership {
             self.propose_version(term, membership.version(), version);
         }
     }
 
     /// Ends a downgrade once all members run its target version (etcd, `CancelDowngradeIfNeeded`).
     fn finish_downgrade_if_complete(&self, term: Term) {
-        let membership = self.shared.membership.load_full();
+        let membership = self.shared.published.owned_membership();
         let downgrade = membership.downgrade();
         if !downgrade.enabled
             || !is_downgrade_complete(downgrade, self.fetch_server_versions().as_deref())
@@ -158,7 +157,7 @@ impl VersionMonitor {
     /// Returns the major and minor version of every member, or `None` if any fails to respond.
     fn fetch_server_versions(&self) -> Option<Vec<Version>> {
         let shared = &self.shared;
-        let membership = shared.membership.load_full();
+        let membership = shared.published.owned_membership();
         let ids: Vec<MemberId> = membership.members().map(|member| member.id).collect();
 
         // Query all peers concurrently, so that only the slowest one determines the wait.

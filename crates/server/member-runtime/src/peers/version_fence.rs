@@ -16,13 +16,10 @@
 //! could break the quorum just when the cluster is short of space, and a member without a quorum
 //! never learns that the alarm was disarmed. They therefore cause only one warning per peer.
 
-use std::sync::atomic::Ordering;
-
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
-use mainstay_types::limits::PEER_REMOTES_MAX;
 use mainstay_types::{MIN_COMPATIBLE_VERSIONS, MemberId, ServerVersion, Version};
 
-use crate::incompatible_peer::IncompatiblePeer;
+use crate::peers::compatibility::IncompatiblePeer;
 use crate::shared::Shared;
 
 /// The first 3.5 release that checks permissions while an alarm is raised.
@@ -74,56 +71,48 @@ fn describe_divergence_risk(
 }
 
 /// Returns the reason to reject a peer of this version, or `None` if it is compatible. The
-/// reason stays in [`Shared::incompatible_peers`] for as long as it applies. A less serious risk
+/// reason stays in [`Shared::peer_compatibility`] for as long as it applies. A less serious risk
 /// is only logged, once.
 pub(crate) fn check_peer_version(
     shared: &Shared,
     member: MemberId,
     version: ServerVersion,
 ) -> Option<String> {
-    let is_auth_enabled = shared.status.auth_enabled.load(Ordering::Acquire);
+    let is_auth_enabled = shared.published.is_auth_enabled_without_waiting();
     let is_outdated = !shared.options.old_members_with_auth && !applies_entries_like_3_7_1(version);
+    let rejection = (is_auth_enabled && is_outdated).then(|| IncompatiblePeer {
+        name: member_name(shared, member),
+        member,
+        version,
+        minimum: MIN_COMPATIBLE_VERSIONS,
+    });
 
-    // Unknown peers are tracked too, because the leader may have joined after this member
-    // last applied an entry. Their number is limited, because any client of the peer port can
-    // claim an arbitrary member ID.
-    let is_known_member = shared.membership.load().member(member).is_some()
-        || shared.initial_members.iter().any(|initial| initial.id == member);
-    let should_track =
-        is_outdated && (is_known_member || shared.outdated_peers.lock().len() < PEER_REMOTES_MAX);
-    if should_track {
-        shared.outdated_peers.lock().insert(member);
-    } else if !is_outdated {
-        shared.outdated_peers.lock().remove(&member);
+    if is_outdated {
+        let is_known_member = shared.published.membership().member(member).is_some()
+            || shared.initial_members.iter().any(|initial| initial.id == member);
+        shared.peer_compatibility.record_outdated(member, is_known_member, rejection.as_ref());
+    } else {
+        shared.peer_compatibility.record_up_to_date(member);
     }
 
-    if !is_auth_enabled || !is_outdated {
-        shared.incompatible_peers.lock().remove(&member);
-        let alarms = shared.alarms.load().list(AlarmType::None as i32);
+    if rejection.is_none() {
+        let alarms = shared.published.alarms().list(AlarmType::None as i32);
         if let Some(risk) = describe_divergence_risk(&alarms, is_auth_enabled, version) {
             warn_about_peer_once(shared, member, version, &risk);
         }
-        return None;
     }
-
-    let name = member_name(shared, member);
-    let incompatibility =
-        IncompatiblePeer { name, member, version, minimum: MIN_COMPATIBLE_VERSIONS };
-    if should_track {
-        shared.incompatible_peers.lock().insert(member, incompatibility.clone());
-    }
-    Some(incompatibility.to_string())
+    rejection.map(|rejection| rejection.to_string())
 }
 
 fn member_name(shared: &Shared, member: MemberId) -> String {
-    let membership = shared.membership.load();
+    let membership = shared.published.membership();
     membership.member(member).map(|member| member.name.clone()).unwrap_or_default()
 }
 
 /// Logs the risk of a peer's version, once per peer.
 fn warn_about_peer_once(shared: &Shared, member: MemberId, version: ServerVersion, risk: &str) {
-    let is_member = shared.membership.load().member(member).is_some();
-    if is_member && shared.warned_peers.lock().insert(member) {
+    let is_member = shared.published.membership().member(member).is_some();
+    if is_member && shared.peer_compatibility.record_warning(member) {
         tracing::warn!(
             "remote-peer-id" = %member,
             "remote-peer-name" = member_name(shared, member),

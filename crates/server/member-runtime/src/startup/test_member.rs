@@ -32,7 +32,7 @@ impl BootHooks for SmallSegments {
 }
 
 /// A member that does the work of all its threads on the test's thread.
-pub(super) struct TestMember {
+pub(crate) struct TestMember {
     member: SimulatedMember,
     parts: MemberParts,
     clock: Arc<SimClock>,
@@ -40,7 +40,7 @@ pub(super) struct TestMember {
 
 impl TestMember {
     /// Starts a member on `disk` and runs it until it is the leader.
-    pub(super) fn start(disk: &SimDisk, options: &RuntimeOptions) -> TestMember {
+    pub(crate) fn start(disk: &SimDisk, options: &RuntimeOptions) -> TestMember {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let booted_member = boot(&disk, options, 1, &mut SmallSegments).expect("the member boots");
         let clock = Arc::new(SimClock::new(Duration::ZERO));
@@ -60,7 +60,7 @@ impl TestMember {
     }
 
     /// Puts a 300-byte value under the key `k{number}`.
-    pub(super) fn put(&mut self, number: usize) {
+    pub(crate) fn put(&mut self, number: usize) {
         let key = format!("k{number}").into();
         let value = vec![b'v'; 300].into();
         let request = pb::PutRequest { key, value, ..Default::default() };
@@ -91,7 +91,7 @@ impl TestMember {
     }
 
     /// Finishes all queued work, and stops as [`crate::MemberRuntime::stop`] does.
-    pub(super) fn stop(mut self) {
+    pub(crate) fn stop(mut self) {
         self.run_until_idle();
         let shared = self.handle().shared;
         shared.consensus.stop();

@@ -12,6 +12,7 @@ use mainstay_apply::{IndexCheckpoint, IndexCheckpointError};
 use mainstay_env::OpenMode;
 use mainstay_mvcc::KeyIndex;
 
+use crate::apply::handle::CheckpointSlot;
 use crate::hooks::Tunable;
 use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
@@ -39,6 +40,7 @@ pub(crate) struct IndexWriter {
     shared: Arc<Shared>,
     /// Closes when the member stops.
     stop: Receiver<()>,
+    checkpoint_slot: CheckpointSlot,
     /// A checkpoint that includes changes not yet committed to the database.
     pending_checkpoint: Option<IndexCheckpoint>,
     last_checkpoint: Option<WrittenIndexCheckpoint>,
@@ -58,11 +60,11 @@ struct WrittenIndexCheckpoint {
 
 impl Part for IndexWriter {
     fn turn(&mut self) -> NextTurn {
-        let new_checkpoint = self.shared.index_checkpoint.lock().take();
+        let new_checkpoint = self.checkpoint_slot.lock().take();
         let is_checkpoint_pending = match self.pending_checkpoint.take().or(new_checkpoint) {
             Some(checkpoint) => self.write_checkpoint_if_committed(checkpoint),
             None if self.is_index_checkpoint_due() => {
-                self.shared.apply.take_index_checkpoint();
+                self.shared.apply.take_index_checkpoint(Arc::clone(&self.checkpoint_slot));
                 true
             }
             None => {
@@ -85,6 +87,7 @@ impl IndexWriter {
         IndexWriter {
             shared,
             stop,
+            checkpoint_slot: CheckpointSlot::default(),
             pending_checkpoint: None,
             last_checkpoint: None,
             may_have_files: true,
@@ -94,7 +97,7 @@ impl IndexWriter {
 
     fn is_index_checkpoint_due(&self) -> bool {
         let shared = &self.shared;
-        let view = shared.view.load();
+        let view = shared.published.view();
         let compact_revision = view.compact_revision();
         let lineage = shared.backend.lineage();
 
@@ -122,7 +125,7 @@ impl IndexWriter {
     /// the names of deleted keys.
     fn remove_checkpoint_if_unneeded(&mut self) {
         if self.may_have_files
-            && load_cost_in_rows(self.shared.view.load().key_index())
+            && load_cost_in_rows(self.shared.published.view().key_index())
                 < self.min_rows_for_checkpoint()
         {
             let path = self.shared.options.index_path();

@@ -53,7 +53,7 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
 
 fn can_repair_from_peers(shared: &Shared) -> bool {
     let has_other_voters =
-        shared.membership.load().voters().iter().any(|id| *id != shared.identity.member);
+        shared.published.membership().voters().iter().any(|id| *id != shared.identity.member);
     has_other_voters && shared.options.repair_from_peers
 }
 

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
-use mainstay_mvcc::{EventHistory, HistoricalEvent, MvccError, View};
+use mainstay_mvcc::{EventHistory, HistoricalEvent, MvccError};
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_watch::{EventBatch, EventKind, HistoryChunk, HistoryError, HistoryRead, WatchEvent};
+
+use crate::apply::published_state::PublishedState;
 
 /// Limits the total size of the previous values read for one revision. A single range deletion can
 /// make them as large as the database, and they are read before the response reserves memory.
@@ -84,19 +85,17 @@ pub(crate) trait HistorySource: Send + Sync + 'static {
 }
 
 /// Reads from the view that is published at the time of the call.
-pub(crate) struct ViewHistory(pub(crate) Arc<ArcSwap<View>>);
-
-impl HistorySource for ViewHistory {
+impl HistorySource for PublishedState {
     fn revision(&self) -> i64 {
-        self.0.load().revision()
+        self.view().revision()
     }
 
     fn compact_revision(&self) -> i64 {
-        self.0.load().compact_revision()
+        self.view().compact_revision()
     }
 
     fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
-        self.0.load_full().get_encoded_at(key, revision)
+        self.owned_view().get_encoded_at(key, revision)
     }
 
     fn read(
@@ -104,7 +103,7 @@ impl HistorySource for ViewHistory {
         read: &HistoryRead,
         mut limiter: PrevValueLimiter,
     ) -> Result<HistoryChunk, HistoryError> {
-        let view = self.0.load_full();
+        let view = self.owned_view();
         let to_history_error = |error: MvccError| match error {
             MvccError::Compacted => HistoryError::Compacted(view.compact_revision()),
             error => HistoryError::Failed(error.to_string()),

@@ -440,31 +440,6 @@ fn boot_syncs_directories_left_by_killed_first_boot() {
     }
 }
 
-/// A watcher that is catching up reads from the newest view of the keys. Its stream must learn of
-/// changed permissions before that view is published, or it could send keys that are now forbidden.
-#[test]
-fn snapshot_install_announces_auth_change_before_new_keys_are_visible() {
-    let mut member = TestMember::start(&SimDisk::new(1), &options("/m"));
-    let shared_state = Arc::clone(&member.handle().shared);
-    let view_to_publish = shared_state.view.load_full();
-    member.put(1);
-    let auth_changes = shared_state.auth_changes.subscribe();
-
-    std::thread::scope(|scope| {
-        // Holding the borrow blocks the publisher when it sends its notification.
-        let _read_guard = auth_changes.borrow();
-        scope.spawn(|| {
-            shared_state
-                .publish_auth_with_view(&shared_state.auth.load(), Arc::clone(&view_to_publish))
-        });
-        let is_published = || Arc::ptr_eq(&shared_state.view.load(), &view_to_publish);
-        mainstay_testing::until("the publisher to block", || {
-            shared_state.snapshot_install_lock.is_locked() || is_published()
-        });
-        assert!(!is_published());
-    });
-}
-
 #[test]
 fn index_checkpoint_load_fails_on_sync_error() {
     let disk = SimDisk::new(1);

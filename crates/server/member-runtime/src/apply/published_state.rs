@@ -1,0 +1,228 @@
+//! The replicated state as readers see it. The applier publishes it, and any thread may read it.
+//!
+//! # Order of publication
+//!
+//! The values are replaced one by one, so that readers need no lock. A reader that sees one step
+//! of a batch also sees the earlier steps:
+//!
+//! 1. The membership, the alarms and the auth state, right after each entry that changes them. A
+//!    change of the auth state is preceded by a view.
+//! 2. The view, and then the lease table.
+//! 3. The events for watchers, which the applier queues for the watch thread.
+//! 4. The applied index, which releases linearizable reads.
+//! 5. The replies, which the applier sends to the waiting clients.
+//!
+//! A snapshot from the leader follows the same order, except that its view and its auth state
+//! become visible together.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+
+use arc_swap::{ArcSwap, Guard};
+use mainstay_apply::{Alarms, AuthStore, StateMachine};
+use mainstay_lease::LeaseTable;
+use mainstay_membership::Membership;
+use mainstay_mvcc::View;
+use mainstay_types::{ETCD_VERSION, Index, Version};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The latest published version of each part of the replicated state.
+///
+/// A returned [`Guard`] is cheaper than an `Arc`, but is meant to be held briefly.
+pub(crate) struct PublishedState {
+    view: ArcSwap<View>,
+    lease_table: ArcSwap<LeaseTable>,
+    membership: ArcSwap<Membership>,
+    alarms: ArcSwap<Alarms>,
+    auth: ArcSwap<AuthStore>,
+    /// A copy of `auth.is_enabled()`, which every request checks.
+    is_auth_enabled: AtomicBool,
+    /// Counts changes to `auth`, so that streams know when to recheck permissions.
+    auth_changes: watch::Sender<u64>,
+    /// Held while the auth state and the view of a snapshot are being published.
+    snapshot_lock: Mutex<()>,
+    applied_index: AtomicU64,
+    /// Index that a snapshot must reach before an etcd of the lowered cluster version can start on
+    /// this directory, or 0.
+    downgrade_index: AtomicU64,
+}
+
+impl PublishedState {
+    pub(crate) fn new(state_machine: &StateMachine, applied_index: Index) -> PublishedState {
+        PublishedState {
+            view: ArcSwap::new(state_machine.view()),
+            lease_table: ArcSwap::from_pointee(state_machine.leases().clone()),
+            membership: ArcSwap::new(Arc::clone(state_machine.membership())),
+            alarms: ArcSwap::new(Arc::clone(state_machine.alarms())),
+            auth: ArcSwap::new(Arc::clone(state_machine.auth())),
+            is_auth_enabled: AtomicBool::new(state_machine.auth().is_enabled()),
+            auth_changes: watch::Sender::new(1),
+            snapshot_lock: Mutex::default(),
+            applied_index: AtomicU64::new(applied_index.0),
+            downgrade_index: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn view(&self) -> Guard<Arc<View>> {
+        self.view.load()
+    }
+
+    /// Returns the view for a read that may take a long time.
+    pub(crate) fn owned_view(&self) -> Arc<View> {
+        self.view.load_full()
+    }
+
+    pub(crate) fn lease_table(&self) -> Arc<LeaseTable> {
+        self.lease_table.load_full()
+    }
+
+    pub(crate) fn membership(&self) -> Guard<Arc<Membership>> {
+        self.membership.load()
+    }
+
+    pub(crate) fn owned_membership(&self) -> Arc<Membership> {
+        self.membership.load_full()
+    }
+
+    pub(crate) fn alarms(&self) -> Guard<Arc<Alarms>> {
+        self.alarms.load()
+    }
+
+    /// Returns the index of the last entry whose results have been published.
+    pub(crate) fn applied_index(&self) -> Index {
+        Index(self.applied_index.load(Ordering::Acquire))
+    }
+
+    /// Returns an auth state that is at least as new as any view that the caller has loaded.
+    pub(crate) fn auth(&self) -> Arc<AuthStore> {
+        self.wait_for_snapshot_auth();
+        self.auth.load_full()
+    }
+
+    /// Returns whether authentication is enabled in [`Self::auth`].
+    pub(crate) fn is_auth_enabled(&self) -> bool {
+        self.wait_for_snapshot_auth();
+        self.is_auth_enabled_without_waiting()
+    }
+
+    /// Returns the auth state, which may be older than the view while a snapshot is being
+    /// published. It must therefore not be used to authorize a read.
+    pub(crate) fn auth_without_waiting(&self) -> Guard<Arc<AuthStore>> {
+        self.auth.load()
+    }
+
+    /// Returns whether authentication is enabled in [`Self::auth_without_waiting`].
+    pub(crate) fn is_auth_enabled_without_waiting(&self) -> bool {
+        self.is_auth_enabled.load(Ordering::Acquire)
+    }
+
+    /// Returns a counter that changes whenever [`Self::auth`] does.
+    pub(crate) fn subscribe_to_auth_changes(&self) -> watch::Receiver<u64> {
+        self.auth_changes.subscribe()
+    }
+
+    /// Waits for a concurrent [`Self::publish_snapshot`] to replace the auth state. A read rechecks
+    /// its permissions after loading its view, and so sees the users that belong to that view.
+    fn wait_for_snapshot_auth(&self) {
+        // Orders the caller's load of the view before the load of the lock state.
+        fence(Ordering::Acquire);
+        if self.snapshot_lock.is_locked() {
+            drop(self.snapshot_lock.lock());
+        }
+        fence(Ordering::Acquire);
+    }
+
+    /// Returns the cluster version, or the version above it while a downgrade is waiting for its
+    /// snapshot. Returns `None` for version 3.5, which has no storage version.
+    pub(crate) fn storage_version(&self) -> Option<Version> {
+        let mut version = self.membership().version()?;
+        let is_downgrading = self.downgrade_index.load(Ordering::Acquire) != 0;
+        if is_downgrading && version < ETCD_VERSION.without_patch() {
+            version.minor += 1;
+        }
+        (version >= Version::major_minor(3, 6)).then_some(version)
+    }
+
+    /// Lets a downgrade lower the storage version, if the snapshot at `index` is new enough.
+    pub(crate) fn record_saved_snapshot(&self, index: Index) {
+        let clear_if_covered = |required_index| (required_index <= index.0).then_some(0);
+        let _ = self.downgrade_index.fetch_update(
+            Ordering::AcqRel,
+            Ordering::Acquire,
+            clear_if_covered,
+        );
+    }
+}
+
+/// Publication, in the order of the steps above. Only the applier can call these methods.
+impl PublishedState {
+    /// Keeps the storage version from being lowered until a snapshot covers `index`. Must be called
+    /// before the membership with the lower cluster version is published.
+    pub(super) fn hold_storage_version_until_snapshot(&self, index: Index) {
+        self.downgrade_index.store(index.0, Ordering::Release);
+    }
+
+    /// Publishes the membership, and returns the previous one.
+    pub(super) fn publish_membership(&self, state_machine: &StateMachine) -> Arc<Membership> {
+        self.membership.swap(Arc::clone(state_machine.membership()))
+    }
+
+    /// Publishes the alarms, and returns the previous ones.
+    pub(super) fn publish_alarms(&self, state_machine: &StateMachine) -> Arc<Alarms> {
+        self.alarms.swap(Arc::clone(state_machine.alarms()))
+    }
+
+    /// Publishes users and roles, and returns whether authentication was switched on or off. Must
+    /// be called before publishing a view that contains data that the change is meant to hide.
+    pub(super) fn publish_auth(&self, state_machine: &StateMachine) -> bool {
+        let was_switched = self.store_auth(state_machine.auth());
+        self.auth_changes.send_modify(|changes| *changes += 1);
+        was_switched
+    }
+
+    fn store_auth(&self, auth: &Arc<AuthStore>) -> bool {
+        self.auth.store(Arc::clone(auth));
+        let is_enabled = auth.is_enabled();
+        self.is_auth_enabled.swap(is_enabled, Ordering::AcqRel) != is_enabled
+    }
+
+    /// Publishes a view. Every view reaches its readers through this method.
+    pub(super) fn publish_view(&self, view: Arc<View>) {
+        self.view.store(view);
+    }
+
+    /// Publishes the view and the lease table after a batch of entries.
+    pub(super) fn publish_batch(&self, state_machine: &StateMachine) {
+        self.publish_view(state_machine.view());
+
+        let leases = state_machine.leases();
+        if leases.change_count() != self.lease_table.load().change_count() {
+            self.lease_table.store(Arc::new(leases.clone()));
+        }
+    }
+
+    /// Publishes the view, the auth state and the lease table of an installed snapshot. The first
+    /// two change together, so that each view is only read under its own permissions.
+    pub(super) fn publish_snapshot(&self, state_machine: &StateMachine) {
+        let view = state_machine.view();
+
+        let guard = self.snapshot_lock.lock();
+        // Signal the change first, because an unsynced watcher may read the new view immediately.
+        // Its stream then rechecks its permissions, which waits for the lock.
+        self.auth_changes.send_modify(|changes| *changes += 1);
+        self.publish_view(view);
+        self.store_auth(state_machine.auth());
+        drop(guard);
+
+        self.lease_table.store(Arc::new(state_machine.leases().clone()));
+    }
+
+    /// Announces that the results of all entries up to `index` have been published.
+    pub(super) fn publish_applied_index(&self, index: Index) {
+        self.applied_index.store(index.0, Ordering::Release);
+    }
+}

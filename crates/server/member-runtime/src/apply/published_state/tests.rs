@@ -1,0 +1,44 @@
+use mainstay_env::Disk;
+use mainstay_env_sim::SimDisk;
+
+use super::*;
+use crate::RuntimeOptions;
+use crate::startup::boot::boot;
+use crate::startup::test_member::{SmallSegments, TestMember};
+
+fn options() -> RuntimeOptions {
+    RuntimeOptions { data_dir: "/m".into(), disk_reserve_mib: 0, ..RuntimeOptions::default() }
+}
+
+fn state_machine_at_revision(revision: usize) -> StateMachine {
+    let disk = SimDisk::new(1);
+    let mut member = TestMember::start(&disk, &options());
+    for number in 1..revision {
+        member.put(number);
+    }
+    member.stop();
+
+    let disk: Arc<dyn Disk> = Arc::new(disk.copy());
+    boot(&disk, &options(), 1, &mut SmallSegments).expect("the member boots").state_machine
+}
+
+/// A watcher that is catching up reads from the newest view of the keys. Its stream must learn of
+/// changed permissions before that view is published, or it could send keys that are now forbidden.
+#[test]
+fn snapshot_install_announces_auth_change_before_new_keys_are_visible() {
+    let published = PublishedState::new(&state_machine_at_revision(1), Index(0));
+    let snapshot_state = state_machine_at_revision(2);
+    let auth_changes = published.subscribe_to_auth_changes();
+    let is_published = || published.view().revision() == 2;
+
+    std::thread::scope(|scope| {
+        // Holding the borrow blocks the publisher when it sends its notification.
+        let _read_guard = auth_changes.borrow();
+        scope.spawn(|| published.publish_snapshot(&snapshot_state));
+        mainstay_testing::until("the publisher to block", || {
+            published.snapshot_lock.is_locked() || is_published()
+        });
+        assert!(!is_published());
+    });
+    assert!(is_published());
+}

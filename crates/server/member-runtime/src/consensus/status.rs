@@ -1,0 +1,89 @@
+//! Raft's status, for threads that do not hold the Raft lock.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use mainstay_types::{Index, MemberId, Term};
+use parking_lot::Mutex;
+
+/// What the holder of the Raft lock last published. The values are updated one by one, so two of
+/// them may be from different turns.
+#[derive(Default)]
+pub(crate) struct ConsensusStatus {
+    term: AtomicU64,
+    leader: AtomicU64,
+    commit_index: AtomicU64,
+    is_view_linearizable: AtomicBool,
+    is_lone_leader: AtomicBool,
+    leader_elected_at_ms: AtomicU64,
+    quorum_depends_on_full_disk: Mutex<Option<bool>>,
+}
+
+/// The values that are published before Raft's effects are executed. The methods of
+/// [`ConsensusStatus`] describe them.
+pub(super) struct StatusUpdate {
+    pub(super) term: Term,
+    pub(super) leader: Option<MemberId>,
+    pub(super) commit_index: Index,
+    pub(super) is_view_linearizable: bool,
+    pub(super) is_lone_leader: bool,
+}
+
+impl ConsensusStatus {
+    pub(crate) fn term(&self) -> Term {
+        Term(self.term.load(Ordering::Acquire))
+    }
+
+    /// Returns the known leader, or [`MemberId::NONE`].
+    pub(crate) fn leader(&self) -> MemberId {
+        MemberId(self.leader.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn has_leader(&self) -> bool {
+        self.leader() != MemberId::NONE
+    }
+
+    pub(crate) fn commit_index(&self) -> Index {
+        Index(self.commit_index.load(Ordering::Acquire))
+    }
+
+    /// Returns whether reads need no ReadIndex request, because this member leads and has no peers,
+    /// not even learners. Becomes false before the first message is sent to a new member.
+    pub(crate) fn is_view_linearizable(&self) -> bool {
+        self.is_view_linearizable.load(Ordering::Acquire)
+    }
+
+    /// Returns whether this member leads as the only voter, so that no other member can depose it.
+    pub(crate) fn is_lone_leader(&self) -> bool {
+        self.is_lone_leader.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the latest leader was elected less than `window` after `start`.
+    pub(crate) fn was_leader_elected_within(&self, start: Duration, window: Duration) -> bool {
+        let elected_at = Duration::from_millis(self.leader_elected_at_ms.load(Ordering::Acquire));
+        start > elected_at.saturating_sub(window) && start < elected_at
+    }
+
+    /// Returns the result of `RaftNode::quorum_depends_on_full_disk` at the last tick.
+    pub(crate) fn quorum_depends_on_full_disk(&self) -> Option<bool> {
+        *self.quorum_depends_on_full_disk.lock()
+    }
+
+    /// Stores the term before the leader, so that a thread that sees a leader also sees its term.
+    pub(super) fn publish(&self, update: &StatusUpdate) {
+        self.term.store(update.term.0, Ordering::Release);
+        self.commit_index.store(update.commit_index.0, Ordering::Release);
+        self.leader.store(update.leader.unwrap_or(MemberId::NONE).0, Ordering::Release);
+        self.is_view_linearizable.store(update.is_view_linearizable, Ordering::Release);
+        self.is_lone_leader.store(update.is_lone_leader, Ordering::Release);
+    }
+
+    pub(super) fn record_election(&self, now: Duration) {
+        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        self.leader_elected_at_ms.store(now_ms, Ordering::Release);
+    }
+
+    pub(super) fn set_quorum_depends_on_full_disk(&self, depends: Option<bool>) {
+        *self.quorum_depends_on_full_disk.lock() = depends;
+    }
+}
