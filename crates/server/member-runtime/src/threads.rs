@@ -2,6 +2,7 @@
 
 pub(crate) mod part;
 pub(crate) mod queue;
+pub(crate) mod queue_counter;
 pub(crate) mod read_pool;
 pub(crate) mod stop;
 pub(crate) mod watchdog;

@@ -16,7 +16,7 @@ mod tests;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -40,6 +40,7 @@ use crate::replies::mailbox;
 use crate::stats::Stats;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
+use crate::threads::queue_counter::QueueCounter;
 use history::{HistorySource, PrevValueLimiter};
 use outbox::{Outbox, OutboxSender};
 use response_memory::ResponseMemory;
@@ -139,9 +140,9 @@ struct WatchHandleInner {
 #[derive(Default)]
 struct SharedWatchState {
     /// Number of open streams. While there are none, batches are not queued at all.
-    streams: AtomicUsize,
+    streams: QueueCounter,
     /// Bytes of the batches in the queue.
-    batch_bytes: AtomicUsize,
+    batch_bytes: QueueCounter,
     /// Whether the queue contains a [`WatchInput::Check`].
     is_check_queued: AtomicBool,
     /// The revision of a compaction that the hub has not been notified of yet, or 0.
@@ -149,7 +150,7 @@ struct SharedWatchState {
     /// The newest revision whose batch was not queued.
     skipped_to: AtomicI64,
     /// Total size of the undelivered responses of all streams.
-    outbox_bytes: Arc<AtomicUsize>,
+    outbox_bytes: Arc<QueueCounter>,
 }
 
 /// Creates the watch handle and both watch threads' [`Part`]s, which run until
@@ -234,7 +235,7 @@ impl WatchHandle {
             return;
         }
 
-        shared.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
+        shared.batch_bytes.add(bytes, Ordering::Relaxed);
         self.send(WatchInput::Batch(batch));
     }
 
@@ -293,7 +294,7 @@ impl WatchHandle {
             client,
         ));
 
-        self.inner.state.streams.fetch_add(1, Ordering::SeqCst);
+        self.inner.state.streams.add(1, Ordering::SeqCst);
         // If the watch thread has exited, the `OutboxSender` is dropped, which closes the stream.
         self.send(WatchInput::Open(id, OutboxSender(Arc::clone(&outbox)), reservation));
         WatchStream { id, handle: self.clone(), outbox, buffered_responses: Default::default() }
@@ -379,7 +380,7 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.outbox.release_bytes(self.buffered_responses.iter());
-        self.handle.inner.state.streams.fetch_sub(1, Ordering::SeqCst);
+        self.handle.inner.state.streams.subtract(1, Ordering::SeqCst);
         self.handle.send(WatchInput::Close(self.id));
     }
 }
@@ -546,7 +547,7 @@ impl HubWorker {
     fn handle_input(&mut self, input: WatchInput) -> bool {
         match input {
             WatchInput::Batch(batch) => {
-                self.shared.batch_bytes.fetch_sub(batch.memory_bytes(), Ordering::Relaxed);
+                self.shared.batch_bytes.subtract(batch.memory_bytes(), Ordering::Relaxed);
                 self.hub.publish(batch, &mut self.host);
             }
             WatchInput::Check => {

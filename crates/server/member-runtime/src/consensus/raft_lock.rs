@@ -17,7 +17,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use mainstay_raft::Message;
 use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
@@ -26,6 +26,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use crate::consensus::command::{Command, LoopControl};
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, TrySendError};
+use crate::threads::queue_counter::QueueCounter;
 
 /// Maximum number of passes over the queue in [`RaftLock::process_pending_work`]. The rest is
 /// left to the consensus thread, because the caller has its own work to do.
@@ -53,8 +54,8 @@ pub(crate) trait CommandProcessor: Any + Send {
 /// The lock around Raft's state, together with its command queue.
 pub(crate) struct RaftLock {
     commands: Sender<Command>,
-    proposal_bytes: AtomicU64,
-    peer_message_bytes: AtomicUsize,
+    proposal_bytes: QueueCounter,
+    peer_message_bytes: QueueCounter,
     is_waiting_for_round: AtomicBool,
     state: Mutex<Option<Box<dyn CommandProcessor>>>,
     /// Whether input has arrived that the lock holder may have missed.
@@ -68,8 +69,8 @@ impl RaftLock {
     pub(crate) fn new(commands: Sender<Command>) -> RaftLock {
         RaftLock {
             commands,
-            proposal_bytes: AtomicU64::new(0),
-            peer_message_bytes: AtomicUsize::new(0),
+            proposal_bytes: QueueCounter::new(0),
+            peer_message_bytes: QueueCounter::new(0),
             is_waiting_for_round: AtomicBool::new(false),
             state: Mutex::new(None),
             needs_queue_recheck: AtomicBool::new(false),
@@ -92,7 +93,7 @@ impl RaftLock {
     /// Queues a command without a wake-up. The caller must ensure that some thread processes it.
     pub(crate) fn try_send_without_wakeup(&self, command: Command) -> Result<(), TrySendError> {
         let bytes = command.proposal_bytes();
-        self.proposal_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.proposal_bytes.add(bytes as usize, Ordering::Relaxed);
         self.commands
             .try_send_without_wakeup(command)
             .inspect_err(|_| self.release_proposal_bytes(bytes))
@@ -100,12 +101,12 @@ impl RaftLock {
 
     /// Returns the total size of the queued proposals that Raft has not seen yet.
     pub(crate) fn proposal_bytes(&self) -> u64 {
-        self.proposal_bytes.load(Ordering::Relaxed)
+        self.proposal_bytes.load(Ordering::Relaxed) as u64
     }
 
     /// Subtracts the size of a proposal that is no longer waiting for Raft.
     pub(crate) fn release_proposal_bytes(&self, bytes: u64) {
-        self.proposal_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.proposal_bytes.subtract(bytes as usize, Ordering::Relaxed);
     }
 
     /// Queues a message of size `bytes` without a wake-up, unless the queued messages already
@@ -115,7 +116,7 @@ impl RaftLock {
         message: Message,
         bytes: usize,
     ) -> Result<(), TrySendError> {
-        let queued_bytes = self.peer_message_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let queued_bytes = self.peer_message_bytes.add(bytes, Ordering::Relaxed);
         let result = if queued_bytes > PEER_INBOX_BYTES_MAX {
             Err(TrySendError::Full)
         } else {
@@ -126,7 +127,7 @@ impl RaftLock {
 
     /// Subtracts the size of a peer message that is no longer waiting for Raft.
     pub(super) fn release_peer_message_bytes(&self, bytes: usize) {
-        self.peer_message_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.peer_message_bytes.subtract(bytes, Ordering::Relaxed);
     }
 
     /// Returns whether this leader is waiting for its next replication round. If so, proposals need

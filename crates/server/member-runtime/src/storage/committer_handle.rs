@@ -1,7 +1,7 @@
 //! The committer's command queue, and the handle through which other threads send commands.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use crate::peers::transport::DbExport;
 use crate::request::{RequestError, to_request_error};
 use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
+use crate::threads::queue_counter::QueueCounter;
 
 pub(super) type ReplySender = oneshot::Sender<Result<(), RequestError>>;
 pub(super) type ExportSender = oneshot::Sender<Result<DbExport, RequestError>>;
@@ -77,7 +78,7 @@ pub(super) struct CommitFlags {
     /// enough, no matter how long the committer stays busy.
     pub(super) is_limit_reported: AtomicBool,
     /// Number of client commands in the queue.
-    client_command_count: AtomicUsize,
+    client_command_count: QueueCounter,
     is_compacting: AtomicBool,
     /// See [`CommitterHandle::time_per_op`].
     nanos_per_op: AtomicU64,
@@ -168,14 +169,14 @@ impl CommitterHandle {
         make_command: impl FnOnce(oneshot::Sender<Result<T, RequestError>>) -> CommitCommand,
     ) -> Result<T, RequestError> {
         let (reply_sender, reply_receiver) = oneshot::channel();
-        let queued_count = self.flags.client_command_count.fetch_add(1, Ordering::AcqRel);
+        let queued_count = self.flags.client_command_count.add(1, Ordering::AcqRel);
         let send_result = if queued_count < CLIENT_COMMANDS_MAX {
             self.commands.try_send(make_command(reply_sender))
         } else {
             Err(TrySendError::Full)
         };
         if let Err(error) = send_result {
-            self.flags.client_command_count.fetch_sub(1, Ordering::AcqRel);
+            self.flags.client_command_count.subtract(1, Ordering::AcqRel);
             return Err(to_request_error(error));
         }
 
@@ -195,7 +196,7 @@ impl CommitQueue {
         use CommitCommand::{Commit, Defragment, ExportDb};
         let command = self.queue.try_recv()?;
         if matches!(command, Commit(_) | Defragment(..) | ExportDb(_)) {
-            self.flags.client_command_count.fetch_sub(1, Ordering::AcqRel);
+            self.flags.client_command_count.subtract(1, Ordering::AcqRel);
         }
         Some(command)
     }

@@ -10,7 +10,7 @@ mod write_checker;
 mod writer;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
@@ -23,6 +23,7 @@ use crate::consensus::raft_lock::RaftLock;
 use crate::peers::transport::Transport;
 use crate::threads::part::{NextTurn, Part, earliest_deadline};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
+use crate::threads::queue_counter::QueueCounter;
 use crate::threads::stop::StopSignal;
 use progress::SyncProgress;
 pub(crate) use write_checker::LogWriteChecker;
@@ -51,8 +52,8 @@ pub(crate) struct LogHandle {
 /// State that the log thread shares with its handles.
 struct SharedLogState {
     /// Number of writes that are queued but not yet durable.
-    queued_count: AtomicUsize,
-    queued_bytes: AtomicU64,
+    queued_count: QueueCounter,
+    queued_bytes: QueueCounter,
     progress: Arc<SyncProgress>,
     /// Index of the oldest entry that a follower needs, or `u64::MAX`.
     oldest_needed_index: Arc<AtomicU64>,
@@ -67,8 +68,8 @@ impl LogHandle {
     ///
     /// The log thread wakes up for every replication round anyway, so this timer costs nothing.
     pub(crate) fn persist(&self, persist: PersistRequest, next_round_at: Option<Duration>) {
-        self.log.queued_count.fetch_add(1, Ordering::AcqRel);
-        self.log.queued_bytes.fetch_add(persist.max_encoded_len(), Ordering::Relaxed);
+        self.log.queued_count.add(1, Ordering::AcqRel);
+        self.log.queued_bytes.add(persist.max_encoded_len() as usize, Ordering::Relaxed);
         self.log.progress.record_submitted();
         self.commands.force_send(LogCommand::Persist { persist, next_round_at });
     }
@@ -80,7 +81,7 @@ impl LogHandle {
 
     /// Returns an upper bound on the total size of the queued writes.
     pub(crate) fn queued_bytes(&self) -> u64 {
-        self.log.queued_bytes.load(Ordering::Relaxed)
+        self.log.queued_bytes.load(Ordering::Relaxed) as u64
     }
 
     /// Returns whether the queue holds too many writes, or more than `bytes_max` bytes.
@@ -181,8 +182,8 @@ impl LogWriteLoop {
         let log = Arc::new(SharedLogState {
             progress: Arc::clone(&writer.progress),
             oldest_needed_index: Arc::clone(&writer.oldest_needed_index),
-            queued_count: AtomicUsize::new(0),
-            queued_bytes: AtomicU64::new(0),
+            queued_count: QueueCounter::new(0),
+            queued_bytes: QueueCounter::new(0),
             persisted_write_id: Mutex::new(None),
             is_stopping: AtomicBool::new(false),
         });
@@ -276,8 +277,8 @@ impl LogWriteLoop {
         }
 
         *log.persisted_write_id.lock() = Some(write_id);
-        log.queued_count.fetch_sub(count, Ordering::AcqRel);
-        log.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        log.queued_count.subtract(count, Ordering::AcqRel);
+        log.queued_bytes.subtract(bytes as usize, Ordering::Relaxed);
         log.progress.record_durable(count);
         self.consensus.process_pending_work();
         Ok(())

@@ -6,10 +6,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::threads::queue_counter::QueueCounter;
 
 /// Why an item was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,8 +36,8 @@ struct SharedQueue<T> {
     not_empty: Condvar,
     not_full: Condvar,
     capacity: usize,
-    sender_count: AtomicUsize,
-    receiver_count: AtomicUsize,
+    sender_count: QueueCounter,
+    receiver_count: QueueCounter,
     /// See [`Inbox::take_wakeup`].
     wakeup_flag: Arc<AtomicBool>,
 }
@@ -70,8 +72,8 @@ pub(crate) fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
         not_empty: Condvar::new(),
         not_full: Condvar::new(),
         capacity,
-        sender_count: AtomicUsize::new(1),
-        receiver_count: AtomicUsize::new(1),
+        sender_count: QueueCounter::new(1),
+        receiver_count: QueueCounter::new(1),
         wakeup_flag: Arc::default(),
     });
     (Sender(Arc::clone(&queue)), Receiver(queue))
@@ -188,14 +190,14 @@ impl<T> Sender<T> {
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Sender<T> {
-        self.0.sender_count.fetch_add(1, Ordering::Relaxed);
+        self.0.sender_count.add(1, Ordering::Relaxed);
         Sender(Arc::clone(&self.0))
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        if self.0.sender_count.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if self.0.sender_count.subtract(1, Ordering::AcqRel) == 1 {
             // Notify while holding the lock. Otherwise a receiver that has just checked the
             // sender count could miss the notification and sleep forever.
             let _state = self.0.state.lock();
@@ -317,14 +319,14 @@ impl<T> Inbox for Receiver<T> {
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Receiver<T> {
-        self.0.receiver_count.fetch_add(1, Ordering::Relaxed);
+        self.0.receiver_count.add(1, Ordering::Relaxed);
         Receiver(Arc::clone(&self.0))
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        if self.0.receiver_count.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if self.0.receiver_count.subtract(1, Ordering::AcqRel) == 1 {
             let mut state = self.0.state.lock();
             state.is_closed = true;
             let unreceived_items = std::mem::take(&mut state.items);
@@ -383,7 +385,7 @@ mod tests {
     fn remaining_receiver_keeps_queue_open_during_sender_clone() {
         let (sender, receiver) = bounded(1);
         // Simulate a `Sender::clone` that has updated the count, but not yet cloned the `Arc`.
-        sender.0.sender_count.fetch_add(1, Ordering::Relaxed);
+        sender.0.sender_count.add(1, Ordering::Relaxed);
 
         drop(receiver.clone());
         assert_eq!(sender.try_send(1), Ok(()));

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
 use mainstay_types::limits::{WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX};
@@ -15,13 +15,14 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::response_memory::WatchClient;
 use crate::replies::mailbox::Mailbox;
+use crate::threads::queue_counter::QueueCounter;
 
 pub(super) struct Outbox {
     /// Maximum number of queued responses, in addition to two per watcher.
     responses_max: usize,
     state: Mutex<OutboxState>,
     /// Size of the undelivered responses of all streams, including those buffered by their tasks.
-    total_bytes: Arc<AtomicUsize>,
+    total_bytes: Arc<QueueCounter>,
     total_bytes_max: usize,
     /// The mailbox of the thread that runs the stream's task, if it has one.
     mailbox: Option<Arc<Mailbox>>,
@@ -45,7 +46,7 @@ struct OutboxState {
 
 impl Outbox {
     pub(super) fn new(
-        total_bytes: Arc<AtomicUsize>,
+        total_bytes: Arc<QueueCounter>,
         total_bytes_max: usize,
         responses_max: usize,
         mailbox: Option<Arc<Mailbox>>,
@@ -73,7 +74,7 @@ impl Outbox {
     fn enqueue_and_wake(&self, mut state: MutexGuard<'_, OutboxState>, response: WatchReply) {
         let response_bytes = response.outbox_bytes();
         state.bytes += response_bytes;
-        self.total_bytes.fetch_add(response_bytes, Ordering::Relaxed);
+        self.total_bytes.add(response_bytes, Ordering::Relaxed);
         state.queue.push_back(response);
 
         let waker = state.waker.take();
@@ -83,8 +84,7 @@ impl Outbox {
 
     /// Subtracts the size of delivered or discarded responses from the total of all streams.
     pub(super) fn release_bytes<'r>(&self, responses: impl Iterator<Item = &'r WatchReply>) {
-        self.total_bytes
-            .fetch_sub(responses.map(WatchReply::outbox_bytes).sum(), Ordering::Relaxed);
+        self.total_bytes.subtract(responses.map(WatchReply::outbox_bytes).sum(), Ordering::Relaxed);
     }
 
     fn wake(&self, waker: Option<Waker>) {
@@ -185,7 +185,7 @@ impl OutboxState {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        self.total_bytes.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
+        self.total_bytes.subtract(self.state.get_mut().bytes, Ordering::Relaxed);
     }
 }
 

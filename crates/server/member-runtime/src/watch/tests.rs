@@ -377,7 +377,7 @@ fn outboxes_share_byte_limit_without_losing_events() {
     assert_eq!(outbox_bytes.load(Ordering::Relaxed), 0, "delivered responses are not counted");
 
     // Pretend that other streams have used up the shared limit.
-    outbox_bytes.fetch_add(WATCH_OUTBOXES_BYTES_MAX, Ordering::Relaxed);
+    outbox_bytes.add(WATCH_OUTBOXES_BYTES_MAX, Ordering::Relaxed);
     for _ in 0..100 {
         handle.publish(store.write());
     }
