@@ -3,6 +3,7 @@
 //! The applier works in batches. It applies committed entries in order, appends their rows to the
 //! backend, publishes the new view and queues the events for the watch thread. Replies are sent
 //! last, so a client that has received its reply sees the change in every view it loads afterwards.
+//! [`published_state`] has the exact order and its invariants.
 
 mod changes;
 mod compaction;
@@ -12,13 +13,14 @@ pub(crate) mod membership;
 pub(crate) mod published_state;
 mod tokens;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_apply::{
     AppliedEntry, ApplyReply, ConfChangeEffect, EntryEffects, FatalApplyError, LeaseChange,
-    MemberChange, StateMachine, loggable,
+    MemberChange, StateLoadError, StateMachine, loggable,
 };
 use mainstay_failpoints::fail_point;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -33,6 +35,7 @@ use crate::hooks::SafetyStep;
 use crate::replies::mailbox;
 use crate::request::{DiskState, ProposalResult, RequestError, RequestField};
 use crate::shared::Shared;
+use crate::startup::error::BootError;
 use crate::storage::committer_handle::SnapshotRequest;
 use crate::storage::snapshot_receiver::received_db_path;
 use crate::threads::part::{NextTurn, Part};
@@ -70,6 +73,26 @@ struct ApplyResults {
     events: Vec<Arc<EventBatch>>,
     compact_revision: Option<i64>,
     has_granted_lease: bool,
+}
+
+/// Why a snapshot from the leader cannot be published.
+#[derive(Debug, thiserror::Error)]
+enum SnapshotInstallError {
+    #[error("failed to install the leader's snapshot from {}: {error}", db_path.display())]
+    Load { db_path: PathBuf, error: StateLoadError },
+    #[error("failed to install the leader's snapshot: {0}")]
+    Membership(#[from] BootError),
+    #[error(
+        "the leader's snapshot has index {snapshot_index}, but its database has index {db_index}"
+    )]
+    IndexMismatch { snapshot_index: Index, db_index: Index },
+    /// If the member kept running, its watchers would miss the events of the repeated revisions.
+    #[error(
+        "the leader's snapshot lowers the revision from {published_revision} to {revision}, so the \
+         two members had different data. Restart this member to continue with the leader's data, \
+         and restart clients that cache keys or revisions"
+    )]
+    LowerRevision { revision: i64, published_revision: i64 },
 }
 
 /// The apply thread's [`Part`]. It exits when stopped or when an entry fails to apply.
@@ -431,9 +454,7 @@ impl Applier {
         shared.published.publish_batch(&self.state_machine);
         self.publish_archive_checkpoint();
 
-        for batch in results.events {
-            shared.watch.publish(batch);
-        }
+        shared.published.publish_events(results.events, |batch| shared.watch.publish(batch));
         if let Some(revision) = results.compact_revision {
             shared.watch.report_compaction(revision);
         }
@@ -462,7 +483,6 @@ impl Applier {
 
     /// Replaces the entire state with the leader's snapshot, as a restart from its files would.
     fn install_snapshot(&mut self, snapshot: &Snapshot) {
-        let shared = Arc::clone(&self.shared);
         if snapshot.index <= self.applied_index {
             return;
         }
@@ -473,34 +493,9 @@ impl Applier {
             "applying snapshot"
         );
 
-        let db_path = received_db_path(&shared.options.snap_path(), snapshot.index);
-        fail_point!("applyBeforeOpenSnapshot");
-        shared.stats.snapshots_applying.inc();
-        let install_result = self.state_machine.install_snapshot(&db_path);
-        shared.stats.snapshots_applying.dec();
-        fail_point!("applyAfterOpenSnapshot");
-        if let Err(error) = install_result {
-            let file = db_path.display();
-            let reason = format!("failed to install the leader's snapshot from {file}: {error}");
+        if let Err(reason) = self.load_snapshot(snapshot) {
             tracing::error!("{reason}");
-            shared.stop.fail(reason);
-            self.has_failed = true;
-            return;
-        }
-
-        if let Err(error) = complete_membership(&mut self.state_machine, Some(snapshot), &[]) {
-            shared.stop.fail(format!("failed to install the leader's snapshot: {error}"));
-            self.has_failed = true;
-            return;
-        }
-
-        (self.applied_index, self.applied_term) = self.state_machine.last_applied();
-        if self.applied_index != snapshot.index {
-            let reason = format!(
-                "the leader's snapshot has index {}, but its database has index {}",
-                snapshot.index, self.applied_index
-            );
-            shared.stop.fail(reason);
+            self.shared.stop.fail(reason.to_string());
             self.has_failed = true;
             return;
         }
@@ -515,6 +510,35 @@ impl Applier {
             "incoming-leader-snapshot-index" = snapshot.index.0,
             "applied snapshot"
         );
+    }
+
+    /// Loads the snapshot's database, and checks that it may be published.
+    fn load_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotInstallError> {
+        let shared = &*self.shared;
+        let db_path = received_db_path(&shared.options.snap_path(), snapshot.index);
+        fail_point!("applyBeforeOpenSnapshot");
+        shared.stats.snapshots_applying.inc();
+        let install_result = self.state_machine.install_snapshot(&db_path);
+        shared.stats.snapshots_applying.dec();
+        fail_point!("applyAfterOpenSnapshot");
+        install_result.map_err(|error| SnapshotInstallError::Load { db_path, error })?;
+
+        complete_membership(&mut self.state_machine, Some(snapshot), &[])?;
+
+        (self.applied_index, self.applied_term) = self.state_machine.last_applied();
+        if self.applied_index != snapshot.index {
+            return Err(SnapshotInstallError::IndexMismatch {
+                snapshot_index: snapshot.index,
+                db_index: self.applied_index,
+            });
+        }
+
+        let published_revision = shared.published.view().revision();
+        let revision = self.state_machine.view().revision();
+        if revision < published_revision {
+            return Err(SnapshotInstallError::LowerRevision { revision, published_revision });
+        }
+        Ok(())
     }
 
     fn publish_installed_snapshot(&mut self) {

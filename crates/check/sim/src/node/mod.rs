@@ -420,6 +420,9 @@ impl RunningNode {
                 self.check_full_disk_exit(ctx);
                 return Err(ExitReason::LeftBehind);
             }
+            if ctx.may_history_fork && message.contains("snapshot lowers the revision") {
+                return Err(ExitReason::Diverged);
+            }
             return Err(ExitReason::Disk(message));
         }
 

@@ -14,6 +14,14 @@
 //!
 //! A snapshot from the leader follows the same order, except that its view and its auth state
 //! become visible together.
+//!
+//! # Invariants
+//!
+//! - The revision of the view never decreases. The applier stops the member instead of publishing a
+//!   snapshot with a lower revision.
+//! - The applied index never decreases. Raft delivers entries in order, and the applier ignores a
+//!   snapshot that is not ahead of them.
+//! - No event is newer than the view, so a client that has received an event can read its revision.
 
 #[cfg(test)]
 mod tests;
@@ -27,6 +35,7 @@ use mainstay_lease::LeaseTable;
 use mainstay_membership::Membership;
 use mainstay_mvcc::View;
 use mainstay_types::{ETCD_VERSION, Index, Version};
+use mainstay_watch::EventBatch;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -192,6 +201,12 @@ impl PublishedState {
 
     /// Publishes a view. Every view reaches its readers through this method.
     pub(super) fn publish_view(&self, view: Arc<View>) {
+        let old_revision = self.view().revision();
+        let new_revision = view.revision();
+        assert!(
+            new_revision >= old_revision,
+            "the published revision never decreases, but {new_revision} follows {old_revision}"
+        );
         self.view.store(view);
     }
 
@@ -221,8 +236,32 @@ impl PublishedState {
         self.lease_table.store(Arc::new(state_machine.leases().clone()));
     }
 
+    /// Passes `batches`, which are in order of revision, to `send`. Their view must be published.
+    pub(super) fn publish_events(
+        &self,
+        batches: Vec<Arc<EventBatch>>,
+        send: impl Fn(Arc<EventBatch>),
+    ) {
+        let Some(newest_batch) = batches.last() else { return };
+        let event_revision = newest_batch.revision;
+        let view_revision = self.view().revision();
+        assert!(
+            event_revision <= view_revision,
+            "no event is newer than the view, but revision {event_revision} exceeds {view_revision}"
+        );
+
+        for batch in batches {
+            send(batch);
+        }
+    }
+
     /// Announces that the results of all entries up to `index` have been published.
     pub(super) fn publish_applied_index(&self, index: Index) {
+        let old_index = self.applied_index();
+        assert!(
+            index >= old_index,
+            "the applied index never decreases, but {index} follows {old_index}"
+        );
         self.applied_index.store(index.0, Ordering::Release);
     }
 }

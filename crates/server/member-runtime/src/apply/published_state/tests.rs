@@ -42,3 +42,28 @@ fn snapshot_install_announces_auth_change_before_new_keys_are_visible() {
     });
     assert!(is_published());
 }
+
+#[test]
+#[should_panic(expected = "the published revision never decreases, but 1 follows 2")]
+fn publishing_older_view_panics() {
+    let published = PublishedState::new(&state_machine_at_revision(2), Index(0));
+    published.publish_view(published.owned_view());
+    published.publish_view(state_machine_at_revision(1).view());
+}
+
+#[test]
+#[should_panic(expected = "the applied index never decreases, but 4 follows 5")]
+fn publishing_lower_applied_index_panics() {
+    let published = PublishedState::new(&state_machine_at_revision(1), Index(5));
+    published.publish_applied_index(Index(5));
+    published.publish_applied_index(Index(4));
+}
+
+#[test]
+#[should_panic(expected = "no event is newer than the view, but revision 3 exceeds 2")]
+fn publishing_event_before_its_view_panics() {
+    let published = PublishedState::new(&state_machine_at_revision(2), Index(0));
+    let batch_at = |revision| Arc::new(EventBatch { revision, events: Vec::new() });
+    published.publish_events(vec![batch_at(2)], drop);
+    published.publish_events(vec![batch_at(2), batch_at(3)], drop);
+}

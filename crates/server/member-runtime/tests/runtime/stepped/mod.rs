@@ -4,6 +4,7 @@
 mod cluster;
 mod compaction;
 mod defrag;
+mod diverged_snapshot;
 mod full_disk;
 mod lease_expiry;
 mod memory;
