@@ -165,13 +165,16 @@ impl Part for ApplyLoop {
 /// While the applier waits, unapplied entries pile up in Raft, which slows down writing clients.
 /// The limit is higher on a full disk, so that the NOSPACE alarm and deletions are still applied.
 pub(crate) fn must_wait_for_committer(shared: &Shared) -> bool {
+    if shared.hooks.has_planted_bug(SafetyStep::WaitForDb) {
+        return false;
+    }
+
     let pending_bytes = shared.backend.pending_bytes();
     let limits = shared.options.limits;
     pending_bytes >= limits.overlay
         && (pending_bytes >= limits.buffered_rows_limit_on_full_disk()
             || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
-        && !shared.hooks.has_planted_bug(SafetyStep::WaitForDb)
 }
 
 impl Applier {
@@ -213,7 +216,11 @@ impl Applier {
     /// the corrected rows fill the write buffer, no entry can be applied until they are committed.
     fn report_corrected_rows(&self) {
         let Shared { backend, committer, hooks, .. } = &*self.shared;
-        if backend.pending_ops() > 0 && !hooks.has_planted_bug(SafetyStep::ReportCorrectedRows) {
+        if hooks.has_planted_bug(SafetyStep::ReportCorrectedRows) {
+            return;
+        }
+
+        if backend.pending_ops() > 0 {
             committer.report_pending_rows(backend);
         }
     }

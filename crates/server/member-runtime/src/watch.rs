@@ -266,10 +266,12 @@ impl WatchHandle {
 
     /// Reports that the revisions below `revision` have been compacted in the published view.
     pub(crate) fn report_compaction(&self, revision: i64) {
-        if !self.inner.hooks.has_planted_bug(SafetyStep::ReportCompaction) {
-            self.inner.state.pending_compaction.fetch_max(revision, Ordering::SeqCst);
-            self.queue_store_check();
+        if self.inner.hooks.has_planted_bug(SafetyStep::ReportCompaction) {
+            return;
         }
+
+        self.inner.state.pending_compaction.fetch_max(revision, Ordering::SeqCst);
+        self.queue_store_check();
     }
 
     fn queue_store_check(&self) {

@@ -66,10 +66,12 @@ impl ApplyHandle {
     ) -> Vec<Index> {
         use ApplyCommand::{Apply, InstallSnapshot};
 
-        let should_drop_covered = !hooks.has_planted_bug(SafetyStep::DropCoveredEntries);
-        let is_covered = |command: &ApplyCommand| {
-            should_drop_covered && matches!(command, Apply(_) | InstallSnapshot(_))
-        };
+        if hooks.has_planted_bug(SafetyStep::DropCoveredEntries) {
+            self.commands.force_send(InstallSnapshot(snapshot));
+            return Vec::new();
+        }
+
+        let is_covered = |command: &ApplyCommand| matches!(command, Apply(_) | InstallSnapshot(_));
         let replaced_commands = self.commands.send_replacing(InstallSnapshot(snapshot), is_covered);
 
         let snapshot_index = |command| match command {
@@ -87,9 +89,10 @@ impl ApplyHandle {
     pub(crate) fn publish_view(&self, hooks: &dyn RuntimeHooks) {
         if hooks.has_planted_bug(SafetyStep::MergePublishView) {
             self.commands.force_send(ApplyCommand::PublishView);
-        } else {
-            self.send_deduplicated(ApplyCommand::PublishView);
+            return;
         }
+
+        self.send_deduplicated(ApplyCommand::PublishView);
     }
 
     pub(crate) fn take_index_checkpoint(&self, slot: CheckpointSlot) {

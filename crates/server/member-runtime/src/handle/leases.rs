@@ -32,12 +32,14 @@ impl MemberHandle {
     /// because the lease could expire during such a wait.
     pub fn may_renew(&self, user: &AuthInfo, lease: LeaseId) -> Option<bool> {
         let leases = self.lease_table();
+        if self.shared.hooks.has_planted_bug(SafetyStep::CheckRenewalImmediately) {
+            return leases.contains(lease).then_some(false);
+        }
+
         let check_write_access = || {
             self.auth().check_write_all(user, |start_key| leases.first_key_from(lease, start_key))
         };
-        let has_planted_bug =
-            self.shared.hooks.has_planted_bug(SafetyStep::CheckRenewalImmediately);
-        leases.contains(lease).then(|| check_write_access().is_ok() && !has_planted_bug)
+        leases.contains(lease).then(|| check_write_access().is_ok())
     }
 
     /// Renews a lease and returns its TTL in seconds. Waits for the applier only if the lease is
@@ -48,11 +50,11 @@ impl MemberHandle {
     /// member is not running the lease countdown.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
         let Shared { leases: lease_timers, hooks, .. } = &*self.shared;
-        let mut has_caught_up = hooks.has_planted_bug(SafetyStep::CatchUpForUnknownLease);
         if hooks.has_planted_bug(SafetyStep::RenewBeforeApplied) {
             Box::pin(self.read_barrier()).await?;
         }
 
+        let mut has_caught_up = false;
         // Futures on rare paths are boxed so that they do not enlarge the future of every renewal.
         loop {
             if !self.shared.is_leader() {
@@ -79,6 +81,11 @@ impl MemberHandle {
                     .await;
                 }
                 LeaseRenewal::Missing if has_caught_up => return Err(RequestError::LeaseNotFound),
+                LeaseRenewal::Missing
+                    if hooks.has_planted_bug(SafetyStep::CatchUpForUnknownLease) =>
+                {
+                    return Err(RequestError::LeaseNotFound);
+                }
                 // Another member may already have acknowledged the grant, so catch up before
                 // reporting the lease as missing (semantics 7.7).
                 LeaseRenewal::Missing => {
@@ -122,9 +129,12 @@ impl MemberHandle {
     /// after a quorum has confirmed this leader. Half of the time is a margin for inexact clocks.
     fn may_have_lost_leadership(&self) -> bool {
         let shared = &self.shared;
+        if shared.hooks.has_planted_bug(SafetyStep::ConfirmLeader) {
+            return false;
+        }
+
         !shared.status.is_lone_leader()
             && !shared.leases.is_confirmed_within(shared.options.election_timeout / 2)
-            && !shared.hooks.has_planted_bug(SafetyStep::ConfirmLeader)
     }
 
     /// Waits until a quorum has confirmed the leader. If the leader is another member, this member
@@ -158,35 +168,41 @@ impl MemberHandle {
         term: Term,
         proposed_checkpoints: u32,
     ) -> Result<i64, RequestError> {
-        let Shared { leases: lease_timers, hooks, clock, .. } = &*self.shared;
-        let is_checkpoint_applied =
-            || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining_ttl > 0);
-        if !hooks.has_planted_bug(SafetyStep::ClearProposedCheckpoint) || is_checkpoint_applied() {
-            let id = self.shared.request_ids.next();
-            let field = RequestField::LeaseCheckpoint;
-            let data = encode_request(
-                id,
-                &AuthInfo::default(),
-                field,
-                &clear_checkpoints_request(&[lease]),
-            );
-            let (reply_sender, commit_receiver) = ReadReplySender::new();
-            self.send_batched(Command::ProposeAsLeader {
-                id,
-                term,
-                data,
-                on_commit: Some(reply_sender),
-            })?;
-            self.recv_with_timeout(clock.now(), commit_receiver).await??;
-        }
+        self.commit_cleared_checkpoint(lease, term).await?;
 
-        let granted_ttl = lease_timers.with_timer(|timer, now, timer_term| {
+        let granted_ttl = self.shared.leases.with_timer(|timer, now, timer_term| {
             // Fail if the term has changed, because the new timer has not seen this renewal.
             let ttl = timer.time_to_live(now, lease).filter(|_| timer_term == term)?;
             timer.on_checkpoint_cleared(lease, proposed_checkpoints);
             Some(ttl.granted_secs)
         });
         granted_ttl.flatten().ok_or(RequestError::NoLeader)
+    }
+
+    /// Proposes to clear the checkpoint of `lease`, and waits until the entry is committed.
+    async fn commit_cleared_checkpoint(
+        &self,
+        lease: LeaseId,
+        term: Term,
+    ) -> Result<(), RequestError> {
+        if self.shared.hooks.has_planted_bug(SafetyStep::ClearProposedCheckpoint)
+            && self.lease_table().lease(lease).is_some_and(|lease| lease.remaining_ttl <= 0)
+        {
+            return Ok(());
+        }
+
+        let id = self.shared.request_ids.next();
+        let field = RequestField::LeaseCheckpoint;
+        let data =
+            encode_request(id, &AuthInfo::default(), field, &clear_checkpoints_request(&[lease]));
+        let (reply_sender, commit_receiver) = ReadReplySender::new();
+        self.send_batched(Command::ProposeAsLeader {
+            id,
+            term,
+            data,
+            on_commit: Some(reply_sender),
+        })?;
+        self.recv_with_timeout(self.shared.clock.now(), commit_receiver).await?
     }
 
     /// Clears all lease checkpoints, before a member that does not support them can become leader.

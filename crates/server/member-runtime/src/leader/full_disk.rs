@@ -41,9 +41,8 @@ impl FullDiskMonitor {
             Some(true) if !has_alarm => {
                 shared.propose_alarm(AlarmAction::Activate, FULL_DISK_ALARM)
             }
-            Some(false)
-                if has_alarm && !shared.hooks.has_planted_bug(SafetyStep::DisarmFullDisk) =>
-            {
+            Some(false) if shared.hooks.has_planted_bug(SafetyStep::DisarmFullDisk) => {}
+            Some(false) if has_alarm => {
                 shared.propose_alarm(AlarmAction::Deactivate, FULL_DISK_ALARM);
             }
             _ => {}

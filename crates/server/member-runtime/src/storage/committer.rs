@@ -372,8 +372,11 @@ impl Committer {
         commands: &CommitQueue,
         follower: MemberId,
     ) -> Result<(), CommitterError> {
-        let skips_commit = self.hooks.has_planted_bug(SafetyStep::CommitBeforeSnapshot);
-        let commit_result = if skips_commit { Ok(()) } else { self.commit(commands) };
+        let commit_result = if self.hooks.has_planted_bug(SafetyStep::CommitBeforeSnapshot) {
+            Ok(())
+        } else {
+            self.commit(commands)
+        };
         let pinned_state = match &commit_result {
             Ok(()) => {
                 mainstay_apply::committed_state(&self.backend).map_err(|error| error.to_string())
