@@ -367,6 +367,11 @@ impl Raft {
                 self.request_votes(CampaignType::Election);
                 self.pre_vote_grants = granting_voters;
             }
+            // A power failure can preserve entries but lose their term. Correct voters never elect
+            // this member in an earlier term, in which it could not append to its own log.
+            (VoteResult::Won, _) if self.term < self.log.last_id().term => {
+                self.become_follower(self.log.last_id().term, MemberId::NONE);
+            }
             (VoteResult::Won, _) => self.become_leader(),
         }
     }

@@ -200,6 +200,9 @@ impl Raft {
         };
         let ctx = <[u8; 8]>::try_from(entry.data.as_ref())
             .map_err(|_| malformed_error("a foreign context"))?;
+        if self.leader != MemberId::NONE && self.leader != message.from {
+            return Err(StepError::TwoLeaders(message.from, self.term, self.leader));
+        }
 
         // A read index refers to an entry of the leader's term. If this member has committed an
         // older entry at that index, its history may differ from the leader's, so the response is
