@@ -76,6 +76,14 @@ pub enum Effect {
         /// The voter that should become the leader.
         to: MemberId,
     },
+    /// Raft cannot apply a configuration change that the state machine has accepted. The two
+    /// disagree about the membership, so the runtime must stop the member.
+    ConfChangeFailed {
+        /// The index of the change's entry.
+        index: Index,
+        /// Why the change is invalid in Raft's configuration.
+        reason: &'static str,
+    },
     /// A peer's message was ignored. The runtime should log the error, and must stop the member
     /// after [`StepError::CommitBeyondLog`] or [`StepError::Diverged`].
     Ignored {

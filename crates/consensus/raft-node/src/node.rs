@@ -61,7 +61,7 @@ pub struct RaftNode {
     /// Proposals are queued until this tick. See [`RaftInput::Resumed`].
     proposals_wait_until: u64,
     is_disk_full: bool,
-    /// Whether a leader's message revealed that the local log lost entries or diverged. All later
+    /// Whether the local log has lost entries or diverged, or the configuration is wrong. All later
     /// messages are dropped, because voting or accepting a snapshot could lose acknowledged writes.
     is_halted: bool,
     snapshot_backoff: SnapshotBackoff,
@@ -136,8 +136,7 @@ impl RaftNode {
     /// Processes an input. The next [`RaftNode::flush`] returns the resulting effects.
     ///
     /// # Panics
-    /// Panics if the context of a [`RaftInput::ReadIndex`] does not increase, or if Raft cannot
-    /// apply the change in a [`RaftInput::ConfChangeApplied`].
+    /// Panics if the context of a [`RaftInput::ReadIndex`] does not increase.
     pub fn feed(&mut self, input: RaftInput) {
         match input {
             RaftInput::Tick => self.tick(),
@@ -507,10 +506,12 @@ impl RaftNode {
             return;
         }
 
-        // The state machine has already validated the change. If Raft still cannot apply it, the
-        // two would permanently disagree about the membership, so the member must stop.
-        if let Err(error) = self.raft.apply_conf_change(change) {
-            panic!("a committed configuration change does not fit: {error}");
+        // The state machine has already validated the change. It can still fail here if a peer has
+        // sent a snapshot whose configuration differs from the members in its database.
+        if let Err(reason) = self.raft.apply_conf_change(change) {
+            self.is_halted = true;
+            self.pending_effects.push(Effect::ConfChangeFailed { index, reason });
+            return;
         }
         self.campaign_if_only_voter();
     }

@@ -34,9 +34,11 @@ use crate::startup::boot::BootedMember;
 use crate::stats::Stats;
 use crate::storage::committer::{Committer, OnlineDefrag, SmallCommitLimiter};
 use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
+use crate::storage::disk_check::with_lock_check;
 use crate::storage::index_writer::IndexWriter;
 use crate::storage::log_reader::LogReader;
 use crate::storage::log_thread::{LogStorage, LogWriteChecker, LogWriteLoop, LogWriter};
+use crate::storage::snapshot_cleanup::SnapshotCleanup;
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
 use crate::threads::part::Part;
@@ -116,6 +118,7 @@ impl AssembledMember {
         read_pool: ReadPool,
     ) -> AssembledMember {
         let MemberEnvironment { disk, clock, transport, hooks, seed } = env;
+        let disk = with_lock_check(disk);
         let BootedMember {
             identity,
             wal,
@@ -181,6 +184,7 @@ impl AssembledMember {
             apply,
             committer,
             log_reads,
+            snapshot_cleanup: SnapshotCleanup::default(),
             leases: new_lease_timers(&options, &clock),
             read_pool,
             watch,

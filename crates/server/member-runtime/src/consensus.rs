@@ -11,104 +11,83 @@
 //! One pass through these steps is a *turn*. It usually runs on whichever thread has new input; see
 //! `raft_lock`. It never writes to a disk or socket and applies no entries, so that heartbeats and
 //! their responses are sent on time. `rounds` explains why proposals are deferred.
+//!
+//! # Invariants
+//!
+//! - No disk call happens during a turn, which holds a [`NoDiskGuard`].
+//! - `log_writes`, `apply_progress` and `reads` state and assert the rules for their own state.
 
+mod apply_progress;
 pub(crate) mod command;
 pub(crate) mod events;
+mod leadership_log;
+mod log_writes;
 mod peers;
+mod proposals;
 pub(crate) mod raft_lock;
 mod reads;
 mod rounds;
 pub(crate) mod status;
+mod timers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
-use mainstay_raft::{Entry, Role, Snapshot, StepError, WriteId};
+use mainstay_raft::{Entry, RaftNodeStatus, StepError};
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
-use mainstay_types::{Index, MemberId, Term};
+use mainstay_types::{Index, MemberId};
 
 use crate::hooks::{SafetyStep, Tunable};
 use crate::peers::auth_barrier::AuthBarrier;
 use crate::peers::transport::DbCopy;
 use crate::request::RequestError;
 use crate::shared::Shared;
-use crate::storage::log_thread::{LogHandle, PersistRequest};
+use crate::storage::disk_check::NoDiskGuard;
+use crate::storage::log_thread::PersistRequest;
 use crate::threads::part::NextTurn;
 use crate::threads::queue::Receiver;
 use crate::threads::stop::StopReason;
-use command::{Command, LoopControl, ReadReplySender};
+use apply_progress::ApplyProgress;
+use command::{Command, LoopControl, reply_all};
+use leadership_log::LeadershipLog;
+use log_writes::LogWrites;
+use proposals::{ProposalBatcher, ProposalWaiters};
 use raft_lock::CommandProcessor;
-use reads::CommitWaiter;
-use rounds::ReplicationPacer;
+use reads::PendingReads;
 use status::StatusUpdate;
+use timers::{TickTimer, WritePauseTimer};
 
 /// Maximum number of commands processed per batch. A single WAL write covers all of them.
 const COMMANDS_PER_BATCH_MAX: usize = 4096;
-/// Maximum number of proposals deferred to the next replication round. One more starts it early.
-const DEFERRED_PROPOSALS_MAX: usize = 1024;
 /// Number of queued WAL writes at which other threads leave Raft to the consensus thread.
 const QUEUED_WRITES_MAX: usize = 256;
 /// How often to check whether the log thread's full queue has drained.
 const FULL_LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Extra time, beyond its batch interval, that the committer gets to commit the last rows when
-/// writes pause. It avoids an unnecessary WAL sync, which would delay the next write.
-const DB_COMMIT_MARGIN: Duration = Duration::from_millis(100);
 
 /// The state protected by the Raft lock: the Raft node and everything waiting on its progress.
 pub(crate) struct Consensus {
     shared: Arc<Shared>,
-    pub(crate) raft_node: RaftNode,
-    log: LogHandle,
+    raft_node: RaftNode,
     commands: Receiver<Command>,
+    /// An empty buffer, which is reused for each batch of effects.
     effects: Vec<Effect>,
-    next_tick: Duration,
-    pacer: ReplicationPacer,
+
+    batcher: ProposalBatcher,
+    waiters: ProposalWaiters,
+    reads: PendingReads,
+    log_writes: LogWrites,
+    apply_progress: ApplyProgress,
+    ticks: TickTimer,
+    write_pause: WritePauseTimer,
     auth_barrier: AuthBarrier,
-    /// Earliest start of the next replication round. The log thread runs Raft at that time.
-    pub(crate) next_round_at: Option<Duration>,
-    /// Proposals that wait for the next replication round. Raft has not seen them yet, so if the
-    /// leader changes, they are treated as if they had arrived after the change.
-    pub(crate) deferred_proposals: Vec<Command>,
-    /// Ids of proposals that still had a caller when the Raft node queued them internally.
-    waiting_proposal_ids: Vec<u64>,
-    /// Applied index last reported to the Raft node.
-    applied_index: Index,
-    /// Highest index that was both committed and locally durable at the last tick.
-    commit_at_last_tick: Index,
-    /// When to sync `commit_at_last_tick` to the WAL, unless the commit index advances or the
-    /// database catches up first.
-    commit_sync_due: Option<Duration>,
-    /// Time of the last warning about late heartbeats.
-    last_heartbeat_warning: Option<Duration>,
-    /// Commit index at which this member was first seen to be the leader and only member.
-    only_member_since: Option<Index>,
-    /// The latest write sent to the log thread.
-    last_submitted_write: WriteId,
-    /// The latest write that the log thread has made durable.
-    last_persisted_write: WriteId,
-    /// Context of the most recent ReadIndex request.
-    read_ctx: u64,
-    /// Time since which reads have been waiting without a confirmation or a warning.
-    reads_waiting_since: Option<Duration>,
-    /// Reads for which no ReadIndex request has been made yet.
-    new_reads: Vec<ReadReplySender>,
-    /// Reads that wait for Raft to confirm the leader, by context.
-    unconfirmed_reads: BTreeMap<u64, Vec<ReadReplySender>>,
-    /// Confirmed reads that wait for their index to be applied.
-    unapplied_reads: BTreeMap<Index, Vec<ReadReplySender>>,
-    /// Callers waiting for their entry to be committed.
-    commit_waiters: Vec<CommitWaiter>,
-    /// A snapshot from the leader, to be installed once the given write is durable.
-    pending_install: Option<(WriteId, Box<Snapshot>)>,
+    leadership_log: LeadershipLog,
+
     /// Database copies for the snapshot messages that Raft is about to send, by follower.
     outgoing_snapshots: BTreeMap<MemberId, Arc<dyn DbCopy>>,
-    /// Whether the next peer message triggers `advance_election_ticks`.
-    should_advance_ticks: bool,
-    /// Leader and term last logged.
-    last_logged_leader: (MemberId, Term),
-    last_logged_role: Option<(Role, Term)>,
+    /// Commit index at which this member was first seen to be the leader and only member.
+    only_member_since: Option<Index>,
     /// Whether Raft was last skipped because the log thread's queue was full.
     was_log_queue_full: bool,
     is_stopping: bool,
@@ -120,60 +99,60 @@ impl Consensus {
         raft_node: RaftNode,
         commands: Receiver<Command>,
     ) -> Consensus {
-        let next_tick = shared.clock.now() + shared.options.tick;
-        let applied_index = shared.published.applied_index();
-        let should_advance_ticks = shared.options.initial_election_tick_advance;
-
+        let status = raft_node.status();
         Consensus {
-            pacer: ReplicationPacer::new(shared.options.round_interval_max),
-            auth_barrier: AuthBarrier::default(),
-            log: shared.log.clone(),
-            shared,
             raft_node,
             commands,
             effects: Vec::new(),
-            next_tick,
-            next_round_at: None,
-            deferred_proposals: Vec::new(),
-            waiting_proposal_ids: Vec::new(),
-            applied_index,
-            commit_at_last_tick: applied_index,
-            commit_sync_due: None,
-            last_heartbeat_warning: None,
-            only_member_since: None,
-            last_submitted_write: WriteId(0),
-            last_persisted_write: WriteId(0),
-            read_ctx: 0,
-            reads_waiting_since: None,
-            new_reads: Vec::new(),
-            unconfirmed_reads: BTreeMap::new(),
-            unapplied_reads: BTreeMap::new(),
-            commit_waiters: Vec::new(),
-            pending_install: None,
+            batcher: ProposalBatcher::new(shared.options.round_interval_max),
+            waiters: ProposalWaiters::default(),
+            reads: PendingReads::default(),
+            log_writes: LogWrites::new(status.durable),
+            apply_progress: ApplyProgress::new(status.applied),
+            ticks: TickTimer::new(&shared.options, shared.clock.now()),
+            write_pause: WritePauseTimer::new(&shared.options, status.applied),
+            auth_barrier: AuthBarrier::default(),
+            leadership_log: LeadershipLog::default(),
             outgoing_snapshots: BTreeMap::new(),
-            should_advance_ticks,
-            last_logged_leader: (MemberId::NONE, Term(0)),
-            last_logged_role: None,
+            only_member_since: None,
             was_log_queue_full: false,
             is_stopping: false,
+            shared,
         }
+    }
+
+    /// Returns the Raft node, for the simulator.
+    pub(crate) fn raft_node_mut(&mut self) -> &mut RaftNode {
+        &mut self.raft_node
+    }
+
+    /// Returns the state of the next replication round, for the simulator.
+    pub(crate) fn batcher(&self) -> &ProposalBatcher {
+        &self.batcher
+    }
+
+    /// Always `false` outside the simulator, so a reader can skip every branch that this guards.
+    fn has_planted_bug(&self, step: SafetyStep) -> bool {
+        self.shared.hooks.has_planted_bug(step)
     }
 
     /// Processes all queued commands, a due tick, and the progress of the log and apply threads.
     fn turn(&mut self) {
         let now = self.shared.clock.now();
-        if now >= self.next_tick + self.shared.options.election_timeout {
+        if now >= self.ticks.next_tick() + self.shared.options.election_timeout {
             self.feed(RaftInput::Resumed);
         }
         self.poll_applied_index();
 
-        if self.next_round_at.is_some_and(|deadline| deadline <= now) {
+        if self.batcher.next_round_at().is_some_and(|deadline| deadline <= now) {
             self.submit_deferred_proposals();
         }
         self.process_commands();
-        self.request_read_index();
+        if let Some(ctx) = self.reads.issue_context() {
+            self.feed(RaftInput::ReadIndex(ctx));
+        }
 
-        if now >= self.next_tick {
+        if now >= self.ticks.next_tick() {
             self.tick(now);
         }
         self.poll_progress();
@@ -183,9 +162,7 @@ impl Consensus {
     fn process_commands(&mut self) {
         for _ in 0..COMMANDS_PER_BATCH_MAX {
             let Some(command) = self.commands.try_recv() else { return };
-            if self.next_round_at.is_some() && command.is_proposal() {
-                self.deferred_proposals.push(command);
-            } else {
+            if let Some(command) = self.batcher.defer_or_return(command) {
                 self.execute_command(command);
             }
 
@@ -193,7 +170,7 @@ impl Consensus {
                 self.submit_deferred_proposals();
                 return;
             }
-            if self.deferred_proposals.len() > DEFERRED_PROPOSALS_MAX {
+            if self.batcher.is_full() {
                 self.submit_deferred_proposals();
             }
         }
@@ -204,9 +181,8 @@ impl Consensus {
     /// Starts the next replication round by passing the deferred proposals to Raft. The caller must
     /// drain the queue afterwards, because proposals were queued without a wake-up until now.
     fn submit_deferred_proposals(&mut self) {
-        self.next_round_at = None;
         self.shared.consensus.set_waiting_for_round(false);
-        for command in std::mem::take(&mut self.deferred_proposals) {
+        for command in self.batcher.take_batch() {
             self.execute_command(command);
         }
     }
@@ -219,8 +195,11 @@ impl Consensus {
             Command::ProposeAsLeader { id, term, data, on_commit } => {
                 let index = self.raft_node.status().last.next();
                 self.feed(RaftInput::ProposeAsLeader { id, term, data });
-                if let Some(reply_sender) = on_commit {
-                    self.register_commit_waiter(index, term, reply_sender);
+                let Some(reply_sender) = on_commit else { return };
+                if self.raft_node.entry_term(index) == Some(term) {
+                    self.waiters.add_commit_waiter(index, term, reply_sender);
+                } else {
+                    reply_all(std::iter::once(reply_sender), &Err(RequestError::NoLeader));
                 }
             }
             Command::ProposeChange { id, change } => {
@@ -229,8 +208,10 @@ impl Consensus {
                 self.poll_applied_index();
                 self.propose(id, RaftInput::ProposeConfChange { id, change });
             }
-            Command::Read { reply_sender } => self.new_reads.push(reply_sender),
-            Command::Peer { message, bytes } => self.receive_message(message, bytes),
+            Command::Read { reply_sender } => self.reads.add(reply_sender),
+            Command::Peer { message, bytes, db_claim } => {
+                self.receive_message(message, bytes, db_claim);
+            }
             Command::ReturnUnsent(message) => self.feed(RaftInput::ReturnUnsent(message)),
             Command::Unreachable(peer) => self.feed(RaftInput::Unreachable(peer)),
             Command::PeerExited(peer) => self.feed(RaftInput::PeerExited(peer)),
@@ -247,19 +228,19 @@ impl Consensus {
     fn propose(&mut self, id: u64, proposal: RaftInput) {
         self.feed(proposal);
         if self.raft_node.has_waiting_proposals() && self.shared.pending_proposals.is_pending(id) {
-            self.waiting_proposal_ids.push(id);
+            self.waiters.record_queued(id);
         }
     }
 
     /// Drops waiting proposals whose callers have given up, as upstream does. If a lock's key were
     /// written after its request had timed out, it would block every other client of that lock.
     fn drop_abandoned_proposals(&mut self) {
-        let is_abandoned = |id: &mut u64| !self.shared.pending_proposals.is_pending(*id);
-        let abandoned_ids: BTreeSet<u64> =
-            self.waiting_proposal_ids.extract_if(.., is_abandoned).collect();
-        if !abandoned_ids.is_empty()
-            && !self.shared.hooks.has_planted_bug(SafetyStep::DropAbandonedProposals)
-        {
+        if self.has_planted_bug(SafetyStep::DropAbandonedProposals) {
+            return;
+        }
+
+        let abandoned_ids = self.waiters.take_abandoned(&self.shared.pending_proposals);
+        if !abandoned_ids.is_empty() {
             self.raft_node.drop_waiting_proposals(|id| abandoned_ids.contains(&id));
         }
     }
@@ -277,8 +258,9 @@ impl Consensus {
             self.shared.hooks.intercept_effects(&mut self.raft_node, &mut self.effects);
 
             // Publish first: the applier checks who leads when it applies a term's first entry.
-            self.publish_status();
-            self.complete_commit_waits();
+            let status = self.raft_node.status();
+            self.publish_status(&status);
+            self.waiters.complete_commit_waits(&status);
             if self.effects.is_empty() {
                 self.drop_unsent_snapshots();
                 return;
@@ -300,7 +282,7 @@ impl Consensus {
         match effect {
             Effect::Persist { snapshot, hard_state, entries, must_sync, write_id, then_send } => {
                 if let Some(snapshot) = &snapshot {
-                    self.pending_install = Some((write_id, snapshot.clone()));
+                    self.apply_progress.hold_snapshot(write_id, (**snapshot).clone());
                 }
                 let then_send = self.extract_and_send_snapshots(then_send);
                 self.persist(PersistRequest {
@@ -324,8 +306,17 @@ impl Consensus {
             Effect::Ignored { from, error } => {
                 tracing::warn!("remote-peer-id" = %from, %error, "ignored an invalid message");
             }
+            Effect::ConfChangeFailed { index, reason } => {
+                self.stop_member(StopReason::Failed(format!(
+                    "Raft cannot apply the configuration change in entry {index} ({reason}), \
+                     because its configuration differs from the member list: restart this member"
+                )));
+            }
             Effect::Apply(entries) => self.apply(entries),
-            Effect::ReadReady { ctx, index } => self.on_read_confirmed(ctx, index),
+            Effect::ReadReady { ctx, index } => {
+                self.reads.confirm(ctx, index);
+                self.reads.complete_up_to(self.apply_progress.applied_index());
+            }
             Effect::Refuse { id, reason } => {
                 tracing::debug!(%reason, "proposal refused");
                 self.shared.stats.proposals_failed.inc();
@@ -344,24 +335,24 @@ impl Consensus {
     }
 
     fn persist(&mut self, request: PersistRequest) {
-        self.last_submitted_write = request.write_id;
-        let next_round_at = self.schedule_next_replication_round(&request.entries);
-        let round_timer = next_round_at
-            .filter(|_| !self.shared.hooks.has_planted_bug(SafetyStep::HandOverRoundTimer));
-        self.log.persist(request, round_timer);
+        self.log_writes.record_submitted(&request);
+        let mut next_round_at = self.schedule_next_replication_round(&request.entries);
+        if self.has_planted_bug(SafetyStep::HandOverRoundTimer) {
+            next_round_at = None;
+        }
+        self.shared.log.persist(request, next_round_at);
     }
 
     /// Records the start of a replication round, if this member is a leader with followers. Returns
     /// when the next round may start, if proposals must wait for it.
     fn schedule_next_replication_round(&mut self, entries: &[Entry]) -> Option<Duration> {
         let has_followers = self.shared.is_leader() && !self.raft_node.is_lone_leader();
-        if !has_followers || self.next_round_at.is_some() {
+        if !has_followers {
             return None;
         }
-        let last_entry = entries.last()?;
 
         let now = self.shared.clock.now();
-        let interval = self.pacer.record_replication_round(now, entries.len(), last_entry.index);
+        let interval = self.batcher.record_round(now, entries)?;
         let interval_micros =
             self.shared.hooks.tune(Tunable::RoundIntervalMicros, interval.as_micros() as u64);
         let interval = Duration::from_micros(interval_micros);
@@ -370,21 +361,28 @@ impl Consensus {
             return None;
         }
 
-        self.next_round_at = Some(now + interval);
+        self.batcher.defer_until(now + interval);
         self.shared.consensus.set_waiting_for_round(true);
-        self.next_round_at
+        self.batcher.next_round_at()
     }
 
     fn apply(&mut self, entries: Vec<Entry>) {
+        let commit_index = self.raft_node.status().commit;
+        let mut durable_index = self.log_writes.durable_index();
+        if self.has_planted_bug(SafetyStep::ApplyOnlyDurableEntries) {
+            durable_index = commit_index;
+        }
+        self.apply_progress.record_sent_entries(&entries, commit_index, durable_index);
+
         if let Some(last_entry) = entries.last() {
-            self.pacer.record_commit(self.shared.clock.now(), last_entry.index);
+            self.batcher.record_commit(self.shared.clock.now(), last_entry.index);
         }
         self.shared.apply.apply(entries);
     }
 
     fn poll_progress(&mut self) {
-        if let Some(write_id) = self.log.take_persisted_write_id() {
-            self.last_persisted_write = write_id;
+        if let Some(write_id) = self.shared.log.take_persisted_write_id() {
+            self.log_writes.record_persisted(write_id);
             self.install_snapshot_if_durable(write_id);
             self.feed(RaftInput::Persisted(write_id));
         }
@@ -396,10 +394,9 @@ impl Consensus {
         // change's event before it advances the index, so Raft always sees the event first.
         let applied_index = self.shared.published.applied_index();
         self.drain_events();
-        if applied_index > self.applied_index {
-            self.applied_index = applied_index;
+        if self.apply_progress.advance_applied_index(applied_index) {
             self.feed(RaftInput::Applied(applied_index));
-            self.complete_reads();
+            self.reads.complete_up_to(applied_index);
         }
     }
 
@@ -410,17 +407,14 @@ impl Consensus {
         self.shared
             .status
             .set_quorum_depends_on_full_disk(self.raft_node.quorum_depends_on_full_disk());
-        self.log.retain_entries_from(self.raft_node.oldest_entry_for_followers());
+        self.shared.log.retain_entries_from(self.raft_node.oldest_entry_for_followers());
 
-        self.drop_cancelled_reads();
+        self.reads.drop_cancelled();
         self.drop_abandoned_proposals();
         self.sync_commit_index_when_idle(now);
-        self.warn_about_slow_reads(now);
+        self.reads.warn_if_slow(now);
         self.shared.stats.unapplied_bytes.set(self.raft_node.memory_usage().unapplied as i64);
-
-        // Ticks missed during a pause (SIGSTOP, a stalled machine) are skipped, because replaying
-        // them would only trigger elections.
-        self.next_tick = now + self.shared.options.tick;
+        self.ticks.record_tick(now);
     }
 
     /// Syncs the commit index to the WAL if writes pause while the database lacks committed
@@ -430,47 +424,44 @@ impl Consensus {
     /// committed. While writes continue, each one also persists the commit index of earlier ones.
     /// This decision cannot be left to the committer, which may itself be stalled.
     fn sync_commit_index_when_idle(&mut self, now: Duration) {
-        // Only entries that are locally durable reach the applier.
-        let status = self.raft_node.status();
-        let commit_index = status.commit.min(status.durable);
-        if commit_index != self.commit_at_last_tick {
-            self.commit_at_last_tick = commit_index;
-            let sync_delay =
-                self.shared.options.backend_batch_interval.saturating_add(DB_COMMIT_MARGIN);
-            self.commit_sync_due = Some(now.saturating_add(sync_delay));
+        if self.has_planted_bug(SafetyStep::SyncCommitAfterPause) {
             return;
         }
 
-        let expired_deadline = self.commit_sync_due.take_if(|deadline| *deadline <= now);
-        if expired_deadline.is_some()
-            && (self.applied_index < commit_index || self.shared.backend.pending_bytes() > 0)
-            && !self.shared.hooks.has_planted_bug(SafetyStep::SyncCommitAfterPause)
-        {
-            self.log.sync_commit_index();
+        // Only entries that are locally durable reach the applier.
+        let status = self.raft_node.status();
+        let commit_index = status.commit.min(status.durable);
+        let have_writes_paused = self.write_pause.poll(now, commit_index);
+        let is_db_lagging = self.apply_progress.applied_index() < commit_index
+            || self.shared.backend.pending_bytes() > 0;
+        if have_writes_paused && is_db_lagging {
+            self.shared.log.sync_commit_index();
         }
     }
 
     /// Returns whether Raft must pause because the log thread's queue is full. The applier needs no
     /// such check: unapplied entries count towards Raft's own backlog limit.
     fn is_log_queue_full(&self) -> bool {
-        self.log.is_full(2 * self.shared.options.limits.backlog)
+        self.shared.log.is_full(2 * self.shared.options.limits.backlog)
     }
 
-    fn publish_status(&mut self) {
-        let status = self.raft_node.status();
-        self.log_role(status.role, status.term);
+    fn publish_status(&mut self, status: &RaftNodeStatus) {
+        self.leadership_log.log_role(&self.shared, status.role, status.term);
 
         // The view of a cluster's only member is linearizable once it includes everything committed
         // earlier: the log replayed at startup, and anything that a removed member may have
         // applied. This does not hold with a learner, which may apply entries first, even its own
         // promotion.
         let is_lone_leader = self.raft_node.is_lone_leader();
-        let is_only_member = self.raft_node.is_only_member()
-            || (is_lone_leader && self.shared.hooks.has_planted_bug(SafetyStep::CountLearners));
+        let mut is_only_member = self.raft_node.is_only_member();
+        if self.has_planted_bug(SafetyStep::CountLearners) {
+            is_only_member = is_lone_leader;
+        }
         self.only_member_since =
             is_only_member.then(|| self.only_member_since.unwrap_or(status.commit));
-        let is_view_linearizable =
-            self.only_member_since.is_some_and(|index| self.applied_index >= index);
+        let is_view_linearizable = self
+            .only_member_since
+            .is_some_and(|index| self.apply_progress.applied_index() >= index);
         self.shared.status.publish(&StatusUpdate {
             term: status.term,
             leader: status.leader,
@@ -485,6 +476,7 @@ impl Consensus {
 
 impl CommandProcessor for Consensus {
     fn run_turn(&mut self) -> LoopControl {
+        let _no_disk = NoDiskGuard::new();
         self.was_log_queue_full = self.is_log_queue_full();
         if !self.is_stopping && !self.was_log_queue_full {
             self.turn();
@@ -496,22 +488,23 @@ impl CommandProcessor for Consensus {
         if self.was_log_queue_full {
             return NextTurn::At(self.shared.clock.now() + FULL_LOG_POLL_INTERVAL);
         }
-        NextTurn::OnInput(Some(self.next_tick))
+        NextTurn::OnInput(Some(self.ticks.next_tick()))
     }
 
     fn has_capacity(&self) -> bool {
-        self.log.queued_count() < QUEUED_WRITES_MAX && !self.is_log_queue_full()
+        self.shared.log.queued_count() < QUEUED_WRITES_MAX && !self.is_log_queue_full()
     }
 
     /// Waits until the log has persisted everything sent to it, and executes the resulting effects.
     /// A final tick then makes Raft persist its commit index (see `RaftOutput`), so that the index
     /// is known immediately after a restart.
     fn drain_before_stop(&mut self) {
+        let _no_disk = NoDiskGuard::new();
         loop {
             self.poll_progress();
             self.execute_effects();
-            let has_failed = self.log.has_exited() || self.shared.stop.reason().is_some();
-            if self.last_persisted_write >= self.last_submitted_write || has_failed {
+            let has_failed = self.shared.log.has_exited() || self.shared.stop.reason().is_some();
+            if self.log_writes.are_all_persisted() || has_failed {
                 break;
             }
             // Commands are discarded at this point. The queue only serves to wake this thread.
@@ -524,6 +517,6 @@ impl CommandProcessor for Consensus {
 
     /// Fails all pending reads with `Stopped`.
     fn shut_down(&mut self) {
-        self.fail_all_reads(&RequestError::Stopped);
+        self.reads.fail_all(&RequestError::Stopped);
     }
 }

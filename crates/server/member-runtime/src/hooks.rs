@@ -99,6 +99,8 @@ pub enum Tunable {
 pub enum SafetyStep {
     /// Tell the log thread when the next replication round is due.
     HandOverRoundTimer,
+    /// Assert that the log thread has synced the entries that are sent to the applier.
+    ApplyOnlyDurableEntries,
     /// Commit a received snapshot before writing the entries that follow it.
     CommitReceivedSnapshot,
     /// Restart with the vote that the WAL has saved.

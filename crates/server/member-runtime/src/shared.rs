@@ -35,6 +35,7 @@ use crate::request_ids::RequestIdGenerator;
 use crate::stats::Stats;
 use crate::storage::committer_handle::CommitterHandle;
 use crate::storage::log_thread::LogHandle;
+use crate::storage::snapshot_cleanup::SnapshotCleanup;
 use crate::storage::space_monitor::SpaceMonitor;
 use crate::threads::queue::Sender;
 use crate::threads::read_pool::ReadPool;
@@ -66,6 +67,7 @@ pub(crate) struct Shared {
     /// The simple tokens issued by applied entries; `None` if simple tokens are not in use.
     pub(crate) tokens: Option<SimpleTokens>,
     pub(crate) peer_compatibility: PeerCompatibility,
+    pub(crate) snapshot_cleanup: SnapshotCleanup,
     pub(crate) space: SpaceMonitor,
     pub(crate) stats: Arc<Stats>,
 

@@ -86,7 +86,7 @@ impl SimulatedMember {
 
     /// Locks the Raft node for inspection.
     pub fn raft_node(&self) -> impl Deref<Target = RaftNode> {
-        MappedMutexGuard::map(self.consensus(), |consensus| &mut consensus.raft_node)
+        MappedMutexGuard::map(self.consensus(), Consensus::raft_node_mut)
     }
 
     /// Locks the state machine for inspection.
@@ -96,12 +96,12 @@ impl SimulatedMember {
 
     /// Returns when the next replication round is due, if one is scheduled.
     pub fn next_replication_round(&self) -> Option<Duration> {
-        self.consensus().next_round_at
+        self.consensus().batcher().next_round_at()
     }
 
     /// Returns the number of proposals that are waiting for the next replication round.
     pub fn deferred_proposal_count(&self) -> usize {
-        self.consensus().deferred_proposals.len()
+        self.consensus().batcher().deferred_count()
     }
 
     /// Returns the current sizes of the queues outside Raft.

@@ -188,6 +188,9 @@ impl Transport for PeerTransport {
                 report_guard,
             );
             peer.attach_task(self.shared.thread.spawn(send_task));
+        } else {
+            // Dropping the copy may close a file, which must not happen under the Raft lock.
+            self.shared.thread.spawn_local(Box::new(|| Box::pin(async { drop(db) })));
         }
     }
 

@@ -84,6 +84,7 @@ impl PlantedBug {
     pub(super) fn skips_safety_step(&mut self, step: SafetyStep) -> bool {
         match (self.bug, step) {
             (Bug::ReplicationTimerLost, SafetyStep::HandOverRoundTimer)
+            | (Bug::AckBeforeSync | Bug::AckOnFullDisk, SafetyStep::ApplyOnlyDurableEntries)
             | (Bug::StateWithEntries, SafetyStep::CommitReceivedSnapshot)
             | (Bug::VoteForgotten, SafetyStep::RestoreVote)
             | (Bug::LastEntryDropped, SafetyStep::RestoreLastEntry)

@@ -143,6 +143,7 @@ impl TestCluster {
                 let entries = log_suffix.take_while(|entry| entry.index <= read.last.0).take(2);
                 self.feed(id, RaftInput::LogRead(read, entries.cloned().collect()));
             }
+            Effect::ConfChangeFailed { index, reason } => panic!("entry {index}: {reason}"),
             Effect::LeaderChanged { .. }
             | Effect::TransferringLeadership { .. }
             | Effect::Ignored { .. } => {}

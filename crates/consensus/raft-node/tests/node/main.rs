@@ -1,6 +1,7 @@
 //! Tests of the Raft node, both in isolation and in small clusters.
 
 mod cluster;
+mod forged_messages;
 
 use bytes::Bytes;
 use mainstay_raft::{

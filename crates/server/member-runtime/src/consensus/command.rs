@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::replies::mailbox::{self, Mailbox, QueuedReply, ReplyBatch};
 use crate::request::RequestError;
+use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 
 /// A command for Raft, processed by whichever thread holds the Raft lock.
 pub(crate) enum Command {
@@ -22,7 +23,8 @@ pub(crate) enum Command {
     /// Reply once this member's view includes every previously acknowledged write.
     Read { reply_sender: ReadReplySender },
     /// A message from a peer, with the size that was added to `inbox_bytes` for it.
-    Peer { message: Message, bytes: usize },
+    /// A snapshot message also has a claim on its database.
+    Peer { message: Message, bytes: usize, db_claim: Option<ReceivedDbClaim> },
     /// Proposals that were to be forwarded to the leader but could not be sent.
     ReturnUnsent(Message),
     /// A message or the connection to the given peer was lost.

@@ -24,6 +24,7 @@ use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::consensus::command::{Command, LoopControl};
+use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, TrySendError};
 use crate::threads::queue_counter::QueueCounter;
@@ -115,12 +116,13 @@ impl RaftLock {
         &self,
         message: Message,
         bytes: usize,
+        db_claim: Option<ReceivedDbClaim>,
     ) -> Result<(), TrySendError> {
         let queued_bytes = self.peer_message_bytes.add(bytes, Ordering::Relaxed);
         let result = if queued_bytes > PEER_INBOX_BYTES_MAX {
             Err(TrySendError::Full)
         } else {
-            self.try_send_without_wakeup(Command::Peer { message, bytes })
+            self.try_send_without_wakeup(Command::Peer { message, bytes, db_claim })
         };
         result.inspect_err(|_| self.release_peer_message_bytes(bytes))
     }

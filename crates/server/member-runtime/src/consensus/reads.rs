@@ -1,38 +1,61 @@
-//! Tracks linearizable reads (docs/design/reads.md) and callers that are waiting for a commit.
+//! Tracks linearizable reads (docs/design/reads.md).
+//!
+//! # Invariants
+//!
+//! - A confirmed read context was issued here. Contexts never come from peers: the Raft node sends
+//!   its own request IDs, and drops responses whose ID it has not issued since startup.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstay_raft::Role;
-use mainstay_raft_node::RaftInput;
-use mainstay_types::{Index, Term};
+use mainstay_types::Index;
 
-use super::Consensus;
 use crate::consensus::command::{ReadReplySender, reply_all};
 use crate::request::RequestError;
 
 /// Time without a confirmation after which waiting reads are logged (etcd's `readIndexRetryTime`).
 const SLOW_READ_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// A caller waiting for the entry with this index and term to be committed.
-pub(super) struct CommitWaiter {
-    index: Index,
-    term: Term,
-    reply_sender: ReadReplySender,
+/// The linearizable reads that have no reply yet.
+#[derive(Default)]
+pub(super) struct PendingReads {
+    /// Context of the most recent ReadIndex request. The first one is 1.
+    last_ctx: u64,
+    /// Time since which reads have been waiting without a confirmation or a warning.
+    waiting_since: Option<Duration>,
+    /// Reads for which no ReadIndex request has been made yet.
+    new_reads: Vec<ReadReplySender>,
+    /// Reads that wait for Raft to confirm the leader, by context.
+    unconfirmed_reads: BTreeMap<u64, Vec<ReadReplySender>>,
+    /// Confirmed reads that wait for their index to be applied.
+    unapplied_reads: BTreeMap<Index, Vec<ReadReplySender>>,
 }
 
-impl Consensus {
-    /// Asks Raft to confirm the leader, with one ReadIndex request for all new reads.
-    pub(super) fn request_read_index(&mut self) {
-        if !self.new_reads.is_empty() {
-            self.read_ctx += 1;
-            self.unconfirmed_reads.insert(self.read_ctx, std::mem::take(&mut self.new_reads));
-            self.feed(RaftInput::ReadIndex(self.read_ctx));
+impl PendingReads {
+    pub(super) fn add(&mut self, read: ReadReplySender) {
+        self.new_reads.push(read);
+    }
+
+    /// Returns the context of one ReadIndex request for all new reads, if there are any.
+    pub(super) fn issue_context(&mut self) -> Option<u64> {
+        if self.new_reads.is_empty() {
+            return None;
         }
+
+        self.last_ctx += 1;
+        self.unconfirmed_reads.insert(self.last_ctx, std::mem::take(&mut self.new_reads));
+        Some(self.last_ctx)
     }
 
     /// Confirms the reads of `ctx` and of all earlier contexts, because Raft confirms in order.
-    pub(super) fn on_read_confirmed(&mut self, ctx: u64, index: Index) {
-        self.reads_waiting_since = None;
+    pub(super) fn confirm(&mut self, ctx: u64, index: Index) {
+        assert!(
+            (1..=self.last_ctx).contains(&ctx),
+            "a confirmed read context must have been issued here: {ctx} is not in 1..={}",
+            self.last_ctx
+        );
+
+        self.waiting_since = None;
         let later_reads = self.unconfirmed_reads.split_off(&(ctx + 1));
         let confirmed_reads = std::mem::replace(&mut self.unconfirmed_reads, later_reads);
 
@@ -40,64 +63,33 @@ impl Consensus {
             reply_all(reads.extract_if(.., |read| !read.needs_view), &Ok(()));
             self.unapplied_reads.entry(index).or_default().extend(reads);
         }
-        self.complete_reads();
     }
 
     /// Replies to the confirmed reads whose read index has been applied.
-    pub(super) fn complete_reads(&mut self) {
+    pub(super) fn complete_up_to(&mut self, applied_index: Index) {
         if self.unapplied_reads.is_empty() {
             return;
         }
 
-        let later_reads = self.unapplied_reads.split_off(&self.applied_index.next());
+        let later_reads = self.unapplied_reads.split_off(&applied_index.next());
         let ready_reads = std::mem::replace(&mut self.unapplied_reads, later_reads);
         reply_all(ready_reads.into_values().flatten(), &Ok(()));
     }
 
-    /// Arranges a reply for when the entry at `index` is committed. Replies `NoLeader` immediately
-    /// if Raft did not append an entry there in `term`.
-    pub(super) fn register_commit_waiter(
-        &mut self,
-        index: Index,
-        term: Term,
-        reply_sender: ReadReplySender,
-    ) {
-        if self.raft_node.entry_term(index) == Some(term) {
-            self.commit_waiters.push(CommitWaiter { index, term, reply_sender });
-        } else {
-            reply_all(std::iter::once(reply_sender), &Err(RequestError::NoLeader));
-        }
-    }
-
-    pub(super) fn complete_commit_waits(&mut self) {
-        if self.commit_waiters.is_empty() {
-            return;
-        }
-
-        let status = self.raft_node.status();
-        let is_deposed = |term| status.role != Role::Leader || status.term != term;
-        let failed_waiters = self.commit_waiters.extract_if(.., |waiter| is_deposed(waiter.term));
-        reply_all(failed_waiters.map(|waiter| waiter.reply_sender), &Err(RequestError::NoLeader));
-
-        let ready_waiters =
-            self.commit_waiters.extract_if(.., |waiter| waiter.index <= status.commit);
-        reply_all(ready_waiters.map(|waiter| waiter.reply_sender), &Ok(()));
-    }
-
-    pub(super) fn fail_all_reads(&mut self, error: &RequestError) {
+    pub(super) fn fail_all(&mut self, error: &RequestError) {
         let unconfirmed_reads = std::mem::take(&mut self.unconfirmed_reads).into_values();
         let unapplied_reads = std::mem::take(&mut self.unapplied_reads).into_values();
         reply_all(unconfirmed_reads.chain(unapplied_reads).flatten(), &Err(error.clone()));
     }
 
     /// Logs upstream's warning while reads remain unconfirmed. The Raft node does the retrying.
-    pub(super) fn warn_about_slow_reads(&mut self, now: Duration) {
+    pub(super) fn warn_if_slow(&mut self, now: Duration) {
         let Some(&oldest_ctx) = self.unconfirmed_reads.keys().next() else {
-            self.reads_waiting_since = None;
+            self.waiting_since = None;
             return;
         };
 
-        let wait_start = self.reads_waiting_since.get_or_insert(now);
+        let wait_start = self.waiting_since.get_or_insert(now);
         if now >= *wait_start + SLOW_READ_THRESHOLD {
             *wait_start = now;
             tracing::warn!(
@@ -109,12 +101,27 @@ impl Consensus {
     }
 
     /// Drops reads whose callers gave up. Without a leader no reply would ever remove them.
-    pub(super) fn drop_cancelled_reads(&mut self) {
+    pub(super) fn drop_cancelled(&mut self) {
         let retain_active = |reads: &mut Vec<ReadReplySender>| {
             reads.retain(|read| !read.is_closed());
             !reads.is_empty()
         };
         self.unconfirmed_reads.retain(|_, reads| retain_active(reads));
         self.unapplied_reads.retain(|_, reads| retain_active(reads));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "a confirmed read context must have been issued here")]
+    fn confirming_unissued_context_panics() {
+        let mut reads = PendingReads::default();
+        let (read, _reply) = ReadReplySender::new();
+        reads.add(read);
+        let ctx = reads.issue_context().expect("a read is waiting");
+        reads.confirm(ctx + 1, Index(1));
     }
 }

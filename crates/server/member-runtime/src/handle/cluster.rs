@@ -19,6 +19,7 @@ use crate::peers::transport::{DbExport, PeerFeatures, Transport};
 use crate::peers::version_fence;
 use crate::replies::pending_proposals::PendingProposalGuard;
 use crate::request::{RequestError, to_request_error};
+use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 use crate::storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 
 /// Size charged to the inbox for each message, in addition to its payload.
@@ -44,14 +45,16 @@ impl MemberHandle {
     /// # Errors
     /// Fails in the same cases as [`MemberHandle::receive`].
     pub fn enqueue_message(&self, message: Message) -> Result<(), RequestError> {
-        if message.kind == MessageKind::Snap {
-            self.check_snapshot_db(&message)?;
-        }
+        let is_snapshot = message.kind == MessageKind::Snap;
+        let db_claim = if is_snapshot { Some(self.claim_snapshot_db(&message)?) } else { None };
 
         let entry_bytes: usize = message.entries.iter().map(|entry| entry.data.len() + 64).sum();
         let snapshot_bytes = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len());
         let bytes = MESSAGE_OVERHEAD_BYTES + entry_bytes + snapshot_bytes + message.context.len();
-        self.shared.consensus.try_send_peer_message(message, bytes).map_err(to_request_error)
+        self.shared
+            .consensus
+            .try_send_peer_message(message, bytes, db_claim)
+            .map_err(to_request_error)
     }
 
     /// Processes the messages queued by [`MemberHandle::enqueue_message`], on the calling thread if
@@ -60,11 +63,16 @@ impl MemberHandle {
         self.shared.consensus.process_pending_work();
     }
 
-    fn check_snapshot_db(&self, message: &Message) -> Result<(), RequestError> {
+    /// Ensures that the database of a snapshot is on disk, and stays there until Raft has seen it.
+    fn claim_snapshot_db(&self, message: &Message) -> Result<ReceivedDbClaim, RequestError> {
         let index = message.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index);
+        let claim = self.shared.snapshot_cleanup.claim(index).ok_or_else(|| {
+            RequestError::Storage(format!("an earlier snapshot at index {index} is being removed"))
+        })?;
+
         let path = received_db_path(&self.shared.options.snap_path(), index);
         match self.shared.disk.metadata(&path) {
-            Ok(Some(_)) => Ok(()),
+            Ok(Some(_)) => Ok(claim),
             Ok(None) => Err(RequestError::Storage(format!(
                 "a snapshot at index {index} came without its db"
             ))),

@@ -1,7 +1,8 @@
 //! Periodic tasks of a member.
 //!
-//! Every member publishes its name and client URLs, and monitors its disk and its WAL. The leader
-//! also revokes expired leases, checkpoints leases, and runs auto-compaction if it is configured.
+//! Every member publishes its name and client URLs, monitors its disk and its WAL, and removes
+//! unused snapshots. The leader also revokes expired leases, checkpoints leases, and runs
+//! auto-compaction if it is configured.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +76,7 @@ impl Part for BackgroundTasks {
 
         let now = self.shared.clock.now();
         if now >= self.next_run_at {
+            self.clean_up_snapshots();
             self.full_disk.run(&self.shared, false);
             self.next_run_at = now + TASK_INTERVAL;
         }
@@ -123,6 +125,7 @@ impl BackgroundTasks {
     }
 
     fn run_tasks(&mut self) {
+        self.clean_up_snapshots();
         self.full_disk.run(&self.shared, true);
         self.disarm_quota_alarm();
         self.warn_if_wal_write_is_slow();
@@ -137,6 +140,10 @@ impl BackgroundTasks {
         } else {
             self.lease_checkpoints.reset(&self.shared);
         }
+    }
+
+    fn clean_up_snapshots(&self) {
+        self.shared.snapshot_cleanup.run(&*self.shared.disk, &self.shared.options.snap_path());
     }
 
     /// Proposes a compaction if one is due. Followers sample revisions too, so that a leader

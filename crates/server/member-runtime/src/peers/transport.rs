@@ -46,6 +46,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a snapshot: `message` is a `Snap` whose snapshot holds the v2 store, and `db` is the
     /// matching database file. The outcome is reported with exactly one call to
     /// [`crate::MemberHandle::report_snapshot_sent`].
+    ///
+    /// The caller holds the Raft lock, so `db` must be read and dropped later.
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>);
 
     /// Sets the members and their peer URLs, as of the last applied entry. The transport connects

@@ -32,6 +32,7 @@ use crate::startup::error::{BootError, disk_error, is_backend_damage};
 use crate::startup::log::{OpenedLog, detect_possible_loss, warn_about_lost_entries};
 use crate::startup::log_trimmer::{LogTrimmer, is_v2_request};
 use crate::startup::{force_new_cluster, lost_log_marker};
+use crate::storage::disk_check::with_lock_check;
 use crate::storage::snapshot_receiver::{list_received_dbs, may_be_in_log, received_db_path};
 use crate::{Bootstrap, RuntimeOptions};
 
@@ -113,6 +114,8 @@ pub fn boot(
     seed: u64,
     hooks: &mut dyn BootHooks,
 ) -> Result<BootedMember, BootError> {
+    // The WAL and the database keep using this disk while the member runs.
+    let disk = &with_lock_check(Arc::clone(disk));
     let wal_path = options.wal_path();
     let is_new = !mainstay_wal::exists(&**disk, &wal_path)?;
     prepare_directories(&**disk, options, is_new)?;

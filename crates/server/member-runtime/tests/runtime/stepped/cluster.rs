@@ -341,7 +341,7 @@ pub(super) trait PendingProposal: Future<Output = Result<ApplyReply, RequestErro
 
 impl<F: Future<Output = Result<ApplyReply, RequestError>>> PendingProposal for F {}
 
-fn transfer_snapshot_db(
+pub(super) fn transfer_snapshot_db(
     receiver: &MemberHandle,
     message: &Message,
     db: &dyn DbCopy,

@@ -9,4 +9,5 @@ mod full_disk;
 mod lease_expiry;
 mod memory;
 mod small_commits;
+mod snapshot_cleanup;
 mod stalls;
