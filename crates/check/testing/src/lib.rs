@@ -1,5 +1,5 @@
 //! Test helpers shared by several crates: optional tools and privileges, free ports, simulated
-//! hosts, an HTTP client, and polling for conditions.
+//! hosts, an HTTP client, a certificate authority, and polling for conditions.
 //!
 //! This crate must not depend on any other Mainstay crate, so that all of them can use it. Its
 //! modules are largely independent; start reading with the functions in this file, and with
@@ -13,6 +13,8 @@
 //! tests with installation instructions. If `MAINSTAY_REQUIRE_PEERS` is set, a missing prerequisite
 //! fails the test instead.
 
+#[cfg(feature = "ca")]
+pub mod ca;
 mod directory;
 mod etcd_process;
 mod hosts;

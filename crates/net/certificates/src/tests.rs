@@ -6,13 +6,10 @@ use std::slice;
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use rcgen::{
-    BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, Issuer, KeyPair,
-    date_time_ymd,
-};
+use mainstay_testing::ca::TestCa;
+use rcgen::{BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, KeyPair};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
-use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::*;
@@ -20,20 +17,15 @@ use super::*;
 /// A certificate and its key.
 struct TlsIdentity {
     chain: Vec<CertificateDer<'static>>,
-    key: KeyPair,
-}
-
-fn certificate_params(common_name: &str) -> CertificateParams {
-    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-    params.distinguished_name.push(DnType::CommonName, common_name);
-    params
+    key: PrivateKeyDer<'static>,
 }
 
 fn self_signed_identity(customize: impl FnOnce(&mut CertificateParams)) -> TlsIdentity {
     let key = KeyPair::generate().unwrap();
-    let mut params = certificate_params("own");
+    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    params.distinguished_name.push(DnType::CommonName, "own");
     customize(&mut params);
-    TlsIdentity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
+    TlsIdentity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key: key.into() }
 }
 
 fn crypto_provider() -> Arc<CryptoProvider> {
@@ -43,7 +35,7 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 fn build_certified_key(
     identity: &TlsIdentity,
 ) -> anyhow::Result<Arc<rustls::sign::SingleCertAndKey>> {
-    let key = PrivateKeyDer::from_pem_slice(identity.key.serialize_pem().as_bytes()).unwrap();
+    let key = identity.key.clone_key();
     Ok(certified_key(&crypto_provider(), Path::new("own.crt"), identity.chain.clone(), key)?)
 }
 
@@ -115,21 +107,13 @@ fn handshake_accepts_self_signed_certificate_only_if_trusted() {
 
 #[test]
 fn handshake_rejects_certificate_from_expired_ca() {
-    let ca_key = KeyPair::generate().unwrap();
-    let mut ca_params = certificate_params("ca");
-    ca_params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let valid_ca = ca_params.self_signed(&ca_key).unwrap().der().clone();
-    ca_params.not_before = date_time_ymd(2020, 1, 1);
-    ca_params.not_after = date_time_ymd(2021, 1, 1);
-    let expired_ca = ca_params.self_signed(&ca_key).unwrap().der().clone();
+    let ca = TestCa::named("ca");
+    let expired_ca = ca.expired_certificate();
+    let leaf = ca.issue_named_cert("leaf", "localhost");
+    let identity = TlsIdentity { chain: leaf.chain_der(), key: leaf.key_der() };
 
-    let issuer = Issuer::new(ca_params, ca_key);
-    let leaf_key = KeyPair::generate().unwrap();
-    let leaf = certificate_params("leaf").signed_by(&leaf_key, &issuer).unwrap().der().clone();
-    let identity = TlsIdentity { chain: vec![leaf], key: leaf_key };
-
-    let valid_pool = || ca_pool(slice::from_ref(&valid_ca));
-    let expired_pool = || ca_pool(slice::from_ref(&expired_ca));
+    let valid_pool = || ca_pool(slice::from_ref(ca.der()));
+    let expired_pool = || ca_pool(slice::from_ref(expired_ca.der()));
     run_handshake(&identity, valid_pool(), &identity, valid_pool()).unwrap();
 
     let expected = "x509: certificate has expired or is not yet valid: current time";
@@ -189,24 +173,17 @@ fn convert_to_version_1(
 
 #[test]
 fn x509_v1_certificate_is_accepted_for_client_but_not_server() {
-    let ca_key = KeyPair::generate().unwrap();
-    let mut ca_params = certificate_params("ca");
-    ca_params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca_certificate = ca_params.self_signed(&ca_key).unwrap().der().clone();
-
+    let ca = TestCa::named("ca");
     let v3_identity = self_signed_identity(|_| {});
-    let leaf_key = KeyPair::generate().unwrap();
-    let leaf = certificate_params("root")
-        .signed_by(&leaf_key, &Issuer::from_params(&ca_params, &ca_key))
-        .unwrap();
-    let v1_identity =
-        TlsIdentity { chain: vec![convert_to_version_1(leaf.der(), &ca_key)], key: leaf_key };
+    let leaf = ca.issue_named_cert("root", "localhost");
+    let v1_certificate = convert_to_version_1(&leaf.chain_der()[0], ca.key());
+    let v1_identity = TlsIdentity { chain: vec![v1_certificate], key: leaf.key_der() };
     let certificate = Certificate::from_der(&v1_identity.chain[0]).unwrap();
     assert_eq!(certificate.version, 1);
     assert_eq!(certificate.common_name().as_deref(), Some("root"));
 
     let v3_pool = || ca_pool(&v3_identity.chain);
-    let v1_pool = || ca_pool(slice::from_ref(&ca_certificate));
+    let v1_pool = || ca_pool(slice::from_ref(ca.der()));
     run_handshake(&v3_identity, v1_pool(), &v1_identity, v3_pool()).unwrap();
 
     // Without extensions, the certificate has no names, which a server's certificate needs.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_testing::{EtcdProcess, MemberFlags, SimulatedHosts};
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
@@ -27,46 +28,23 @@ impl Certificates {
     /// Generates the certificates and writes them to `directory`.
     pub(crate) fn generate(directory: &Path) -> anyhow::Result<Certificates> {
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
-        write_certificates(directory).context("certificates")?;
+        let ca = TestCa::named("bench-ca");
+        let ca_path = replace_file(directory, "ca.crt", ca.pem());
+        let (cert_path, key_path) = ca.issue_cert().write_files(directory, "leaf");
 
-        let [ca, cert, key] = ["ca.pem", "leaf.pem", "leaf.key"].map(|name| directory.join(name));
-        let client_config = load_client_config(&ca, &cert, &key)?;
+        let client_config = load_client_config(&ca_path, &cert_path, &key_path)?;
         Ok(Certificates { directory: directory.to_owned(), client_config })
     }
 
     fn server_flags(&self) -> Vec<String> {
         let file_path = |name: &str| self.directory.join(name).display().to_string();
         vec![
-            format!("--cert-file={}", file_path("leaf.pem")),
+            format!("--cert-file={}", file_path("leaf.crt")),
             format!("--key-file={}", file_path("leaf.key")),
-            format!("--trusted-ca-file={}", file_path("ca.pem")),
+            format!("--trusted-ca-file={}", file_path("ca.crt")),
             "--client-cert-auth=true".into(),
         ]
     }
-}
-
-fn write_certificates(directory: &Path) -> anyhow::Result<()> {
-    let ca_key = rcgen::KeyPair::generate()?;
-    let mut ca_params = rcgen::CertificateParams::new(Vec::new())?;
-    ca_params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    ca_params.distinguished_name.push(rcgen::DnType::CommonName, "bench-ca");
-    let ca_cert = ca_params.self_signed(&ca_key)?;
-    let issuer = rcgen::Issuer::new(ca_params, ca_key);
-
-    let leaf_key = rcgen::KeyPair::generate()?;
-    let mut leaf_params =
-        rcgen::CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()])?;
-    leaf_params.distinguished_name.push(rcgen::DnType::CommonName, "bench");
-    leaf_params.extended_key_usages = vec![
-        rcgen::ExtendedKeyUsagePurpose::ServerAuth,
-        rcgen::ExtendedKeyUsagePurpose::ClientAuth,
-    ];
-    let leaf_cert = leaf_params.signed_by(&leaf_key, &issuer)?;
-
-    fs::write(directory.join("ca.pem"), ca_cert.pem())?;
-    fs::write(directory.join("leaf.pem"), leaf_cert.pem())?;
-    fs::write(directory.join("leaf.key"), leaf_key.serialize_pem())?;
-    Ok(())
 }
 
 /// Loads a client configuration for mutual TLS from PEM files.

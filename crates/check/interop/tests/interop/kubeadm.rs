@@ -10,10 +10,9 @@ use std::time::Instant;
 use mainstay_interop::{
     FakeKubelet, TestDirectory, free_ports, mainstay_binary, write_executable_script,
 };
+use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_testing::{MemberPorts, TIMEOUT, until};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-};
+use rcgen::{DnType, ExtendedKeyUsagePurpose};
 
 use crate::long_timeouts;
 
@@ -31,26 +30,16 @@ fn to_string_lossy(bytes: &[u8]) -> String {
 /// Writes `ca.crt`, and a certificate with its key for each name.
 fn write_certificates(directory: &Path, names: &[&str]) {
     fs::create_dir_all(directory).expect("create the directory");
-    let ca_key = KeyPair::generate().expect("generate a key");
-    let mut ca_params = CertificateParams::new(Vec::new()).expect("valid parameters");
-    ca_params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    ca_params.distinguished_name.push(DnType::CommonName, "etcd-ca");
-    let ca_pem = ca_params.self_signed(&ca_key).expect("a certificate").pem();
-    fs::write(directory.join("ca.crt"), ca_pem).expect("write the file");
+    let ca = TestCa::named("etcd-ca");
+    replace_file(directory, "ca.crt", ca.pem());
 
-    let issuer = Issuer::new(ca_params, ca_key);
     for name in names {
-        let key = KeyPair::generate().expect("generate a key");
-        let hosts = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
-        let mut params = CertificateParams::new(hosts).expect("valid host names");
-        params.distinguished_name.push(DnType::CommonName, *name);
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = params.signed_by(&key, &issuer).expect("a certificate");
-        fs::write(directory.join(format!("{name}.crt")), certificate.pem())
-            .expect("write the file");
-        fs::write(directory.join(format!("{name}.key")), key.serialize_pem())
-            .expect("write the file");
+        let leaf = ca.issue_cert_with(|params| {
+            params.distinguished_name.push(DnType::CommonName, *name);
+            params.extended_key_usages =
+                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        });
+        leaf.write_files(directory, name);
     }
 }
 

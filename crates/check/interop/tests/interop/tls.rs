@@ -1,7 +1,6 @@
 //! Tests TLS and mutual TLS with external clients: Debian's etcdctl, Mainstay's etcdctl and the Go
 //! client. A rejected client gets an error, and the member logs the reason.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
@@ -11,51 +10,21 @@ use mainstay_interop::{
     find_upstream_binary, free_ports, mainstay_binary,
 };
 use mainstay_testing::TIMEOUT;
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    date_time_ymd,
-};
+use mainstay_testing::ca::{TestCa, replace_file};
+use rcgen::{DnType, ExtendedKeyUsagePurpose, date_time_ymd};
 
 use crate::long_timeouts;
 
-/// A self-signed CA that issues the test certificates.
-struct CertificateAuthority {
-    issuer: Issuer<'static, KeyPair>,
-    pem: String,
-}
-
-impl CertificateAuthority {
-    fn new(name: &str) -> CertificateAuthority {
-        let key = KeyPair::generate().expect("key generation succeeds");
-        let mut params = CertificateParams::new(Vec::new()).expect("the subject names are valid");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, name);
-        let pem = params.self_signed(&key).expect("signing succeeds").pem();
-        CertificateAuthority { issuer: Issuer::new(params, key), pem }
-    }
-
-    /// Writes `NAME.crt` and `NAME.key` for localhost, valid until January 1 of `expiry_year`.
-    fn issue(&self, directory: &Path, name: &str, expiry_year: i32) {
-        let key = KeyPair::generate().expect("key generation succeeds");
-        let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
-        let mut params = CertificateParams::new(names).expect("the subject names are valid");
+/// Writes `NAME.crt` and `NAME.key` for localhost, valid until January 1 of `expiry_year`.
+fn write_certificate(ca: &TestCa, directory: &Path, name: &str, expiry_year: i32) {
+    let leaf = ca.issue_cert_with(|params| {
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(expiry_year, 1, 1);
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-
-        let certificate = params.signed_by(&key, &self.issuer).expect("signing succeeds");
-        write_atomically(directory, &format!("{name}.crt"), &certificate.pem());
-        write_atomically(directory, &format!("{name}.key"), &key.serialize_pem());
-    }
-}
-
-/// Replaces a file atomically, as certificate renewal tools do.
-fn write_atomically(directory: &Path, name: &str, text: &str) {
-    let temp_path = directory.join(format!("{name}.part"));
-    fs::write(&temp_path, text).expect("the file is writable");
-    fs::rename(temp_path, directory.join(name)).expect("the rename succeeds");
+    });
+    leaf.write_files(directory, name);
 }
 
 /// A member with TLS on its client port and a plaintext metrics port, as kubeadm configures it.
@@ -68,14 +37,14 @@ struct TlsMember {
 impl TlsMember {
     fn start(is_mutual: bool) -> TlsMember {
         let directory = TestDirectory::new("tls");
-        let ca = CertificateAuthority::new("ca");
-        write_atomically(directory.path(), "ca.crt", &ca.pem);
-        ca.issue(directory.path(), "server", 2096);
-        ca.issue(directory.path(), "client", 2096);
-        ca.issue(directory.path(), "expired", 2021);
-        let other_ca = CertificateAuthority::new("other");
-        write_atomically(directory.path(), "other-ca.crt", &other_ca.pem);
-        other_ca.issue(directory.path(), "stranger", 2096);
+        let ca = TestCa::named("ca");
+        replace_file(directory.path(), "ca.crt", ca.pem());
+        write_certificate(&ca, directory.path(), "server", 2096);
+        write_certificate(&ca, directory.path(), "client", 2096);
+        write_certificate(&ca, directory.path(), "expired", 2021);
+        let other_ca = TestCa::named("other");
+        replace_file(directory.path(), "other-ca.crt", other_ca.pem());
+        write_certificate(&other_ca, directory.path(), "stranger", 2096);
 
         let path_of = |name: &str| directory.path().join(name).display().to_string();
         let port = free_ports().client;
@@ -226,9 +195,9 @@ fn server_certificate_is_reloaded_without_restart() {
     let etcdctl = mainstay_binary("etcdctl");
     server.assert_client_accepted(&etcdctl, "ca.crt", None);
 
-    let new_ca = CertificateAuthority::new("next");
-    write_atomically(server.directory.path(), "next-ca.crt", &new_ca.pem);
-    new_ca.issue(server.directory.path(), "server", 2096);
+    let new_ca = TestCa::named("next");
+    replace_file(server.directory.path(), "next-ca.crt", new_ca.pem());
+    write_certificate(&new_ca, server.directory.path(), "server", 2096);
 
     server.assert_client_accepted(&etcdctl, "next-ca.crt", None);
     server.assert_client_rejected(&etcdctl, "ca.crt", None);

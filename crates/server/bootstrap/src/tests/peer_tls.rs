@@ -1,73 +1,26 @@
 //! Tests for bootstrapping with TLS between peers.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use mainstay_testing::TestDirectory;
+use mainstay_testing::ca::{TestCa, replace_file};
+use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
-use rustls_pki_types::PrivateKeyDer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::run_bootstrap;
 use crate::fakes::FakeResolver;
 
-type Issuer = CertifiedIssuer<'static, KeyPair>;
-
-/// A certificate authority whose files are in a temporary directory that is removed on drop.
-struct TestCa {
-    directory: PathBuf,
-    issuer: Issuer,
-}
-
-impl TestCa {
-    fn new(name: &str) -> TestCa {
-        let directory = mainstay_testing::temp_path(name);
-        std::fs::create_dir_all(&directory).expect("create the directory");
-
-        let mut params = CertificateParams::new(Vec::new()).expect("a CA needs no names");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("generate a key");
-        let issuer = CertifiedIssuer::self_signed(params, key).expect("sign the CA certificate");
-        std::fs::write(directory.join("ca.pem"), issuer.pem()).expect("write the CA certificate");
-        TestCa { directory, issuer }
-    }
-
-    /// Issues a certificate for 127.0.0.1, and saves it as `NAME.pem` and `NAME-key.pem`.
-    fn issue_certificate(&self, name: &str) -> (rcgen::Certificate, KeyPair) {
-        let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).expect("valid name");
-        let key = KeyPair::generate().expect("generate a key");
-        let cert = params.signed_by(&key, &self.issuer).expect("sign the certificate");
-
-        std::fs::write(self.file_path(&format!("{name}.pem")), cert.pem())
-            .expect("write the certificate");
-        std::fs::write(self.file_path(&format!("{name}-key.pem")), key.serialize_pem())
-            .expect("write the key");
-        (cert, key)
-    }
-
-    fn file_path(&self, file: &str) -> PathBuf {
-        self.directory.join(file)
-    }
-}
-
-impl Drop for TestCa {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.directory);
-    }
-}
-
 /// Starts a fake member that requires a client certificate. It lists itself and the joining member.
 fn start_tls_member(ca: &TestCa) -> SocketAddr {
-    let (cert, key) = ca.issue_certificate("server");
-    let mut roots = RootCertStore::empty();
-    roots.add(ca.issuer.der().clone()).expect("valid CA certificate");
-    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build().expect("valid roots");
-    let key = PrivateKeyDer::try_from(key.serialize_der()).expect("valid key");
+    let leaf = ca.issue_named_cert("server", "127.0.0.1");
+    let verifier =
+        WebPkiClientVerifier::builder(Arc::new(ca.roots())).build().expect("valid roots");
     let config = ServerConfig::builder()
         .with_client_cert_verifier(verifier)
-        .with_single_cert(vec![cert.der().clone()], key)
+        .with_single_cert(leaf.chain_der(), leaf.key_der())
         .expect("the key matches the certificate");
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
 
@@ -113,10 +66,12 @@ fn format_path_flag(flag: &str, path: &Path) -> String {
 
 #[test]
 fn join_with_mutual_tls_requires_trusted_certificates() {
-    let ca = TestCa::new("mutual");
+    let directory = TestDirectory::new("mutual");
+    let ca = TestCa::new();
     let address = start_tls_member(&ca);
-    ca.issue_certificate("own");
-    ca.issue_certificate("calling");
+    let ca_file = replace_file(directory.path(), "ca.crt", ca.pem());
+    let (peer_cert, peer_key) = ca.issue_cert().write_files(directory.path(), "peer");
+    let (client_cert, client_key) = ca.issue_cert().write_files(directory.path(), "client");
 
     let base_flags = [
         "--name=me".to_owned(),
@@ -129,14 +84,14 @@ fn join_with_mutual_tls_requires_trusted_certificates() {
         run_bootstrap(&flags, FakeResolver::default())
     };
 
-    let ca_flag = format_path_flag("peer-trusted-ca-file", &ca.file_path("ca.pem"));
+    let ca_flag = format_path_flag("peer-trusted-ca-file", &ca_file);
     let peer_cert_flags = [
-        format_path_flag("peer-cert-file", &ca.file_path("own.pem")),
-        format_path_flag("peer-key-file", &ca.file_path("own-key.pem")),
+        format_path_flag("peer-cert-file", &peer_cert),
+        format_path_flag("peer-key-file", &peer_key),
     ];
     let client_cert_flags = [
-        format_path_flag("peer-client-cert-file", &ca.file_path("calling.pem")),
-        format_path_flag("peer-client-key-file", &ca.file_path("calling-key.pem")),
+        format_path_flag("peer-client-cert-file", &client_cert),
+        format_path_flag("peer-client-key-file", &client_key),
     ];
 
     // Either the peer certificate or a separate client certificate authenticates the member.
@@ -158,9 +113,8 @@ fn join_with_mutual_tls_requires_trusted_certificates() {
     assert!(join_with_flags(&[ca_flag]).is_err());
     assert!(join_with_flags(&peer_cert_flags).is_err());
 
-    let unrelated_ca = TestCa::new("stranger");
-    let unrelated_ca_flag =
-        format_path_flag("peer-trusted-ca-file", &unrelated_ca.file_path("ca.pem"));
+    let unrelated_ca_file = replace_file(directory.path(), "unrelated.crt", TestCa::new().pem());
+    let unrelated_ca_flag = format_path_flag("peer-trusted-ca-file", &unrelated_ca_file);
     assert!(join_with_flags(&[&[unrelated_ca_flag], &peer_cert_flags[..]].concat()).is_err());
 }
 
@@ -214,7 +168,8 @@ fn capture_tls_server_name(extra_flags: &[&str]) -> String {
 fn srv_discovery_uses_domain_as_server_name_unless_ca_is_configured() {
     assert_eq!(capture_tls_server_name(&[]), "example.com");
 
-    let ca = TestCa::new("discovery");
-    let ca_flag = format_path_flag("peer-trusted-ca-file", &ca.file_path("ca.pem"));
+    let directory = TestDirectory::new("discovery");
+    let ca_file = replace_file(directory.path(), "ca.crt", TestCa::new().pem());
+    let ca_flag = format_path_flag("peer-trusted-ca-file", &ca_file);
     assert_eq!(capture_tls_server_name(&[&ca_flag]), "localhost");
 }

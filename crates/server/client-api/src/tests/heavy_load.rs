@@ -5,6 +5,7 @@ use futures_util::future::join_all;
 use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::ca::TestCa;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -17,7 +18,7 @@ use super::fake::{FakeServer, host_port, local_config};
 use super::listeners::create_temp_dir;
 use super::raw_h2::{END_HEADERS, HEADERS, PING, PREFACE, connect_h2, h2_frame};
 use super::real_member::RealMember;
-use super::tls::{TestCa, client_config, connect_tls, write_cert_files};
+use super::tls::{client_config, connect_tls, write_cert_files};
 use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 

@@ -1,4 +1,4 @@
-//! Tests for TLS listeners, and the helpers for creating test certificates.
+//! Tests for TLS listeners, and the helpers for connecting to them.
 
 mod refused;
 mod revoked;
@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::ca::{LeafCert, TestCa, replace_file};
 use mainstay_tls::{CertificateAllowList, TlsError, TlsSettings, TlsVersion};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -21,71 +20,6 @@ use super::client::{GrpcClient, http_get, run, send_http1, wait_until};
 use super::fake::{FakeMember, FakeServer, host_port};
 use super::listeners::create_temp_dir;
 use crate::serve::{ApiServer, BindError, ServerConfig};
-
-/// A self-signed certificate authority for tests.
-pub(super) struct TestCa {
-    issuer: Issuer<'static, KeyPair>,
-    pub(super) pem: String,
-}
-
-/// A certificate and its private key, both PEM-encoded.
-pub(super) struct LeafCert {
-    cert: String,
-    key: String,
-}
-
-impl TestCa {
-    pub(super) fn new() -> TestCa {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let pem = params.self_signed(&key).expect("a certificate").pem();
-        TestCa { issuer: Issuer::new(params, key), pem }
-    }
-
-    /// Issues a certificate for `localhost` and `127.0.0.1`.
-    pub(super) fn issue_cert(&self) -> LeafCert {
-        self.issue_cert_with(|_| {})
-    }
-
-    /// Issues a certificate with the common name `name` and the subject alternative name `host`.
-    pub(super) fn issue_named_cert(&self, name: &str, host: &str) -> LeafCert {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(vec![host.to_owned()]).expect("parameters");
-        params.distinguished_name.push(DnType::CommonName, name);
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        LeafCert { cert, key: key.serialize_pem() }
-    }
-
-    /// Like [`Self::issue_cert`], but lets `customize` modify the parameters first.
-    fn issue_cert_with(&self, customize: impl FnOnce(&mut CertificateParams)) -> LeafCert {
-        let key = KeyPair::generate().expect("a key");
-        let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let mut params = CertificateParams::new(names).expect("parameters");
-        customize(&mut params);
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        LeafCert { cert, key: key.serialize_pem() }
-    }
-
-    pub(super) fn roots(&self) -> RootCertStore {
-        let mut roots = RootCertStore::empty();
-        roots.add(parse_pem_cert(&self.pem)).expect("a valid CA certificate");
-        roots
-    }
-}
-
-fn parse_pem_cert(pem: &str) -> CertificateDer<'static> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM")
-}
-
-/// Atomically replaces a file by renaming, as certificate managers do. Returns its path.
-pub(super) fn replace_file(dir: &Path, name: &str, text: &str) -> PathBuf {
-    let path = dir.join(name);
-    let temp_path = dir.join(format!("{name}.new"));
-    std::fs::write(&temp_path, text).expect("written");
-    std::fs::rename(temp_path, &path).expect("renamed");
-    path
-}
 
 /// Writes the certificate and its key to `dir`, and returns settings that use them.
 pub(super) fn write_cert_files(dir: &Path, leaf: &LeafCert) -> TlsSettings {
@@ -116,11 +50,7 @@ pub(super) fn client_config(
     let mut config = match client_cert {
         None => builder.with_no_client_auth(),
         Some(leaf) => {
-            let key = PrivateKeyDer::from_pem_slice(leaf.key.as_bytes()).expect("PEM");
-            let certs = CertificateDer::pem_slice_iter(leaf.cert.as_bytes())
-                .collect::<Result<_, _>>()
-                .expect("PEM");
-            builder.with_client_auth_cert(certs, key).expect("a matching key")
+            builder.with_client_auth_cert(leaf.chain_der(), leaf.key_der()).expect("a matching key")
         }
     };
 
@@ -241,7 +171,7 @@ fn trusted_ca_file_implies_client_cert_auth() {
     let authority = TestCa::new();
     let untrusted_ca = TestCa::new();
     let mut tls_settings = write_cert_files(&dir, &authority.issue_cert());
-    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", authority.pem()));
     let server = start_tls_server(tls_settings);
     let address = server.address();
 
@@ -282,18 +212,18 @@ fn server_certificate_is_reloaded_on_change() {
     };
 
     run(async {
-        assert_eq!(fetch_server_cert().await, parse_pem_cert(&old_cert.cert));
+        assert_eq!(fetch_server_cert().await, old_cert.chain_der()[0]);
         let config = client_config(authority.roots(), None, &["h2"]);
         let stream = connect_tls(&server.address(), config).await.expect("a handshake");
         let existing_client = GrpcClient::handshake(stream, "https").await;
 
         // If the new file is invalid, the old certificate stays in use.
         replace_file(&dir, "cert.pem", "not a certificate");
-        assert_eq!(fetch_server_cert().await, parse_pem_cert(&old_cert.cert));
+        assert_eq!(fetch_server_cert().await, old_cert.chain_der()[0]);
 
         let new_cert = authority.issue_cert();
         write_cert_files(&dir, &new_cert);
-        assert_eq!(fetch_server_cert().await, parse_pem_cert(&new_cert.cert));
+        assert_eq!(fetch_server_cert().await, new_cert.chain_der()[0]);
 
         // The reload does not affect existing connections.
         let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
@@ -432,7 +362,7 @@ fn abandoned_tls_handshake_frees_connection_slot() {
 fn tls_allowlist_admits_only_listed_names_and_hosts() {
     let dir = create_temp_dir("tls-allowed");
     let authority = TestCa::new();
-    let ca_file = replace_file(&dir, "ca.pem", &authority.pem);
+    let ca_file = replace_file(&dir, "ca.pem", authority.pem());
     let allowlists = [
         CertificateAllowList { common_names: vec!["member".to_owned()], hosts: Vec::new() },
         CertificateAllowList { common_names: Vec::new(), hosts: vec!["m1.example".to_owned()] },
@@ -474,7 +404,7 @@ fn tls_allowlist_admits_only_listed_names_and_hosts() {
 fn peer_certificate_san_must_match_remote_address() {
     let dir = create_temp_dir("tls-place");
     let authority = TestCa::new();
-    let ca_file = replace_file(&dir, "ca.pem", &authority.pem);
+    let ca_file = replace_file(&dir, "ca.pem", authority.pem());
     let tls_settings = TlsSettings {
         trusted_ca_file: Some(ca_file),
         check_client_san: true,

@@ -1,76 +1,56 @@
 //! Tests of mutual TLS, in which each member presents its certificate and verifies its peer's.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_member_runtime::Transport as _;
 use mainstay_raft::MessageKind;
+use mainstay_testing::TestDirectory;
+use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_tls::{CertificateAllowList, ClientTls, TlsSettings};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
 use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::support::{CLUSTER, FakeMember, TestListener, TestNode, numbered_message, wait_until};
 
 /// A test CA with a temporary directory for the certificates that it signs.
-pub(crate) struct CertificateAuthority {
-    issuer: Issuer<'static, KeyPair>,
-    pem: String,
-    dir: PathBuf,
+pub(crate) struct PeerPki {
+    ca: TestCa,
+    directory: TestDirectory,
 }
 
-impl Drop for CertificateAuthority {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
-}
-
-impl CertificateAuthority {
-    pub(crate) fn new(name: &str) -> CertificateAuthority {
-        let key = KeyPair::generate().expect("generate a key pair");
-        let mut params = CertificateParams::new(Vec::new()).expect("valid parameters");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let pem = params.self_signed(&key).expect("sign the certificate").pem();
-
-        let dir = mainstay_testing::temp_path(name);
-        std::fs::create_dir_all(&dir).expect("create the directory");
-        std::fs::write(dir.join("ca.pem"), &pem).expect("write the file");
-        CertificateAuthority { issuer: Issuer::new(params, key), pem, dir }
+impl PeerPki {
+    pub(crate) fn new(name: &str) -> PeerPki {
+        let ca = TestCa::new();
+        let directory = TestDirectory::new(name);
+        replace_file(directory.path(), "ca.crt", ca.pem());
+        PeerPki { ca, directory }
     }
 
     /// Signs a certificate for `host`, and writes it and its key to files named after `file_stem`.
     pub(crate) fn sign(&self, file_stem: &str, common_name: &str, host: &str) -> TlsSettings {
-        let key = KeyPair::generate().expect("generate a key pair");
-        let mut params = CertificateParams::new(vec![host.to_owned()]).expect("valid parameters");
-        params.distinguished_name.push(DnType::CommonName, common_name);
-        let cert = params.signed_by(&key, &self.issuer).expect("sign the certificate").pem();
-
-        let path_with_extension =
-            |extension: &str| self.dir.join(format!("{file_stem}{extension}"));
-        std::fs::write(path_with_extension(".pem"), cert).expect("write the file");
-        std::fs::write(path_with_extension(".key"), key.serialize_pem()).expect("write the file");
+        let leaf = self.ca.issue_named_cert(common_name, host);
+        let (cert_file, key_file) = leaf.write_files(self.directory.path(), file_stem);
         TlsSettings {
             flag_prefix: "peer-",
-            trusted_ca_file: Some(self.dir.join("ca.pem")),
-            ..TlsSettings::new(path_with_extension(".pem"), path_with_extension(".key"))
+            trusted_ca_file: Some(self.directory.path().join("ca.crt")),
+            ..TlsSettings::new(cert_file, key_file)
         }
     }
 
     /// Returns a server configuration that requires client certificates signed by this CA.
     pub(crate) fn server_config(&self, tls_settings: &TlsSettings) -> Arc<ServerConfig> {
         let read_pem = |path: &Path| std::fs::read(path).expect("read the PEM file");
-        let mut roots = RootCertStore::empty();
-        let ca = CertificateDer::from_pem_slice(self.pem.as_bytes()).expect("valid PEM");
-        roots.add(ca).expect("a valid CA certificate");
-
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider))
-                .build()
-                .expect("build the verifier");
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            self.ca.roots().into(),
+            Arc::clone(&provider),
+        )
+        .build()
+        .expect("build the verifier");
 
         let cert =
             CertificateDer::from_pem_slice(&read_pem(&tls_settings.cert_file)).expect("valid PEM");
@@ -104,7 +84,7 @@ fn connect_nodes(client: &TestNode, server: &TestNode) {
 
 #[test]
 fn members_exchange_messages_over_mutual_tls() {
-    let authority = CertificateAuthority::new("mutual");
+    let authority = PeerPki::new("mutual");
     let client = authority.start_node(1, &authority.sign("a", "m1", "127.0.0.1"));
     let server = authority.start_node(2, &authority.sign("b", "m2", "127.0.0.1"));
     assert!(client.url.starts_with("https://"));
@@ -131,7 +111,7 @@ fn assert_handshake_fails(client: &TestNode, server: &TestNode) {
 
 #[test]
 fn peer_certificate_for_wrong_host_is_rejected() {
-    let authority = CertificateAuthority::new("host");
+    let authority = PeerPki::new("host");
     let client = authority.start_node(1, &authority.sign("a", "m1", "127.0.0.1"));
     let server = authority.start_node(2, &authority.sign("b", "m2", "10.9.8.7"));
     assert_handshake_fails(&client, &server);
@@ -139,8 +119,8 @@ fn peer_certificate_for_wrong_host_is_rejected() {
 
 #[test]
 fn peer_certificate_from_untrusted_ca_is_rejected() {
-    let client_ca = CertificateAuthority::new("ours");
-    let server_ca = CertificateAuthority::new("theirs");
+    let client_ca = PeerPki::new("ours");
+    let server_ca = PeerPki::new("theirs");
     let client = client_ca.start_node(1, &client_ca.sign("a", "m1", "127.0.0.1"));
     let server = server_ca.start_node(2, &server_ca.sign("b", "m2", "127.0.0.1"));
     assert_handshake_fails(&client, &server);
@@ -148,7 +128,7 @@ fn peer_certificate_from_untrusted_ca_is_rejected() {
 
 #[test]
 fn dialer_accepts_only_allowlisted_peer_certificates() {
-    let authority = CertificateAuthority::new("names");
+    let authority = PeerPki::new("names");
     let mut tls_settings = authority.sign("a", "m1", "127.0.0.1");
     let server = authority.start_node(2, &authority.sign("b", "m2", "127.0.0.1"));
     let make_allowlist = |names: &[&str], hosts: &[&str]| CertificateAllowList {
@@ -176,13 +156,12 @@ fn dialer_accepts_only_allowlisted_peer_certificates() {
 
 #[test]
 fn replaced_client_certificate_is_used_for_new_connections() {
-    let old_ca = CertificateAuthority::new("before");
-    let new_ca = CertificateAuthority::new("after");
+    let old_ca = PeerPki::new("before");
+    let new_ca = PeerPki::new("after");
 
     // The server trusts only the new CA, so it rejects the client's original certificate.
     let mut tls_settings = old_ca.sign("a", "m1", "127.0.0.1");
-    std::fs::write(old_ca.dir.join("trusted.pem"), &new_ca.pem).expect("write the file");
-    tls_settings.trusted_ca_file = Some(old_ca.dir.join("trusted.pem"));
+    tls_settings.trusted_ca_file = Some(new_ca.directory.path().join("ca.crt"));
 
     let client_tls = ClientTls::load(tls_settings.clone()).expect("load the certificates");
     let server_tls = new_ca.server_config(&new_ca.sign("a", "m1", "127.0.0.1"));

@@ -18,7 +18,7 @@ use mainstay_tls::{ClientTls, TlsSettings};
 use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 
 use crate::support::{FakeMember, TestListener, TestNode, wait_until};
-use crate::tls::CertificateAuthority;
+use crate::tls::PeerPki;
 
 /// An upstream etcd process. It is killed on drop, and prints its log if the test has failed.
 struct UpstreamMember {
@@ -269,7 +269,7 @@ fn upstream_leader_sends_entries_and_snapshot_to_mainstay_follower() {
 #[test]
 fn upstream_member_and_mainstay_connect_with_mutual_tls() {
     let Some(binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
-    let authority = CertificateAuthority::new("go");
+    let authority = PeerPki::new("go");
     let upstream_settings = authority.sign("go", "member", "127.0.0.1");
     let mut tls_settings = authority.sign("ours", "member", "127.0.0.1");
     tls_settings.allowlist.common_names = vec!["member".to_owned()];

@@ -1,15 +1,13 @@
-//! An HTTP/1.1 test client for TCP, Unix sockets and TLS, and a test certificate authority.
+//! An HTTP/1.1 test client for TCP, Unix sockets and TLS, and the certificate files for TLS.
 
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::Arc;
 
+use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_testing::http::{TestHttpClient, TestHttpStream};
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,
-    KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
-};
+use rcgen::{CertificateParams, SanType};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -67,7 +65,7 @@ fn connect(
 /// A CA with server, peer and client certificates, laid out as kubeadm does.
 pub(crate) struct TestPki {
     directory: String,
-    issuer: Issuer<'static, KeyPair>,
+    ca: TestCa,
 }
 
 /// The CA that a client trusts, and the certificate and key that it presents.
@@ -79,17 +77,10 @@ pub(crate) struct TlsClient {
 impl TestPki {
     /// Writes `ca.crt` and `{server,peer,client}.{crt,key}` into `directory`.
     pub(crate) fn new(directory: &TestDir) -> TestPki {
-        let ca_key = KeyPair::generate().expect("the key is generated");
-        let mut params = CertificateParams::new(Vec::new()).expect("the names are valid");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, directory.file_path("ca"));
-        directory.write(
-            "ca.crt",
-            &params.self_signed(&ca_key).expect("the certificate is generated").pem(),
-        );
+        let ca = TestCa::named(&directory.file_path("ca"));
+        directory.write("ca.crt", &ca.pem());
 
-        let pki =
-            TestPki { directory: directory.file_path(""), issuer: Issuer::new(params, ca_key) };
+        let pki = TestPki { directory: directory.file_path(""), ca };
         for name in ["server", "peer", "client"] {
             pki.issue(name, |_| {});
         }
@@ -98,43 +89,21 @@ impl TestPki {
 
     /// Writes `NAME.crt` and `NAME.key`. `customize` can change the certificate before signing.
     pub(crate) fn issue(&self, name: &str, customize: impl FnOnce(&mut CertificateParams)) {
-        let key = KeyPair::generate().expect("the key is generated");
-        let alt_names = ["localhost", "127.0.0.1", "127.0.0.2"].map(str::to_owned).to_vec();
-        let mut params = CertificateParams::new(alt_names).expect("the names are valid");
-        customize(&mut params);
-
-        let cert = params.signed_by(&key, &self.issuer).expect("the certificate is generated");
-        self.write(&format!("{name}.crt"), cert.pem().as_bytes());
-        self.write(&format!("{name}.key"), key.serialize_pem().as_bytes());
+        let leaf = self.ca.issue_cert_with(|params| {
+            params.subject_alt_names.push(SanType::IpAddress([127, 0, 0, 2].into()));
+            customize(params);
+        });
+        leaf.write_files(Path::new(&self.directory), name);
     }
 
     /// Replaces a file atomically, as certificate renewal tools do.
     pub(crate) fn write(&self, name: &str, bytes: &[u8]) {
-        let temp_path = self.file_path(&format!("{name}.part"));
-        std::fs::write(&temp_path, bytes).expect("the directory is writable");
-        let permissions = std::fs::Permissions::from_mode(0o600);
-        std::fs::set_permissions(&temp_path, permissions).expect("the permissions are set");
-        std::fs::rename(temp_path, self.file_path(name)).expect("the rename succeeds");
+        replace_file(Path::new(&self.directory), name, bytes);
     }
 
     /// Writes a DER-encoded certificate revocation list with the given serial numbers.
     pub(crate) fn write_crl(&self, name: &str, serials: &[&[u8]]) {
-        let revoked_at = date_time_ymd(2025, 1, 1);
-        let to_crl_entry = |serial: &&[u8]| RevokedCertParams {
-            serial_number: SerialNumber::from_slice(serial),
-            revocation_time: revoked_at,
-            reason_code: None,
-            invalidity_date: None,
-        };
-        let crl_params = CertificateRevocationListParams {
-            this_update: revoked_at,
-            next_update: date_time_ymd(2100, 1, 1),
-            crl_number: SerialNumber::from(1),
-            issuing_distribution_point: None,
-            revoked_certs: serials.iter().map(to_crl_entry).collect(),
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        self.write(name, crl_params.signed_by(&self.issuer).expect("the CRL is signed").der());
+        self.write(name, &self.ca.issue_crl(serials));
     }
 
     /// Returns the path of a file in the directory.

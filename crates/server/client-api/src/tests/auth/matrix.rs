@@ -13,6 +13,7 @@ use mainstay_proto::v3electionpb::{
 };
 use mainstay_proto::v3lockpb::{LockRequest, UnlockRequest};
 use mainstay_proto::{RPCS, etcdserverpb as pb};
+use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_tls::TlsSettings;
 
 use super::*;
@@ -20,7 +21,7 @@ use crate::serve::ServerConfig;
 use crate::tests::client::{GrpcClient, run};
 use crate::tests::listeners::create_temp_dir;
 use crate::tests::real_member::put_request;
-use crate::tests::tls::{TestCa, client_config, connect_tls, replace_file, write_cert_files};
+use crate::tests::tls::{client_config, connect_tls, write_cert_files};
 
 /// The callers that etcd accepts for a method (semantics 11.13 to 11.15).
 ///
@@ -202,7 +203,7 @@ impl MatrixFixture {
         let dir = create_temp_dir(&format!("{name}-tls"));
         let authority = TestCa::new();
         let tls_settings = TlsSettings {
-            trusted_ca_file: Some(replace_file(&dir, "ca.pem", &authority.pem)),
+            trusted_ca_file: Some(replace_file(&dir, "ca.pem", authority.pem())),
             common_name_is_user: true,
             ..write_cert_files(&dir, &authority.issue_cert())
         };

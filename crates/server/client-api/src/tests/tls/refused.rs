@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use mainstay_tls::TlsFileKind;
-use rcgen::{DistinguishedName, ExtendedKeyUsagePurpose, date_time_ymd};
+use rcgen::{
+    CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd,
+};
 use rustls::{CipherSuite, ProtocolVersion};
 use tokio::io::AsyncWriteExt as _;
 
@@ -18,7 +20,7 @@ fn client_certificate_requires_valid_usage_dates_and_issuer() {
     let dir = create_temp_dir("tls-faults");
     let authority = TestCa::new();
     let mut tls_settings = write_cert_files(&dir, &authority.issue_cert());
-    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", authority.pem()));
     let server = start_tls_server(tls_settings);
     let address = server.address();
 
@@ -91,7 +93,7 @@ fn trusted_ca_file_is_reloaded_on_change() {
     let old_ca = TestCa::new();
     let new_ca = TestCa::new();
     let mut tls_settings = write_cert_files(&dir, &old_ca.issue_cert());
-    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &old_ca.pem));
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", old_ca.pem()));
     let server = start_tls_server(tls_settings);
     let address = server.address();
 
@@ -106,7 +108,7 @@ fn trusted_ca_file_is_reloaded_on_change() {
         let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
         assert!(is_refused(&address, make_client_config(&new_cert)).await);
 
-        replace_file(&dir, "ca.pem", &format!("{}{}", old_ca.pem, new_ca.pem));
+        replace_file(&dir, "ca.pem", format!("{}{}", old_ca.pem(), new_ca.pem()));
         for leaf in [&old_cert, &new_cert] {
             let config = client_config(old_ca.roots(), Some(leaf), &["http/1.1"]);
             assert!(!is_request_refused(&address, config).await);
@@ -116,7 +118,7 @@ fn trusted_ca_file_is_reloaded_on_change() {
         let new_cert_config = client_config(old_ca.roots(), Some(&new_cert), &["http/1.1"]);
         assert!(!is_request_refused(&address, new_cert_config).await);
 
-        replace_file(&dir, "ca.pem", &new_ca.pem);
+        replace_file(&dir, "ca.pem", new_ca.pem());
         assert!(is_refused(&address, make_client_config(&old_cert)).await);
         let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
     });
@@ -131,7 +133,7 @@ fn trusted_ca_file_is_reloaded_on_change() {
 fn peer_listener_accepts_client_only_certificate_with_matching_san() {
     let dir = create_temp_dir("tls-members");
     let authority = TestCa::new();
-    let ca_file = replace_file(&dir, "ca.pem", &authority.pem);
+    let ca_file = replace_file(&dir, "ca.pem", authority.pem());
     let start_server = |servers_only: bool, check_client_san: bool| {
         let tls_settings = write_cert_files(&dir, &authority.issue_cert());
         FakeServer::start(ServerConfig {
@@ -192,21 +194,12 @@ fn peer_listener_accepts_client_only_certificate_with_matching_san() {
 #[test]
 fn expired_ca_rejects_all_client_certificates() {
     let dir = create_temp_dir("tls-expired-ca");
-    let key = KeyPair::generate().expect("a key");
-    let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let mut pems = Vec::new();
-    for expiry_year in [2021, 2096] {
-        params.not_before = date_time_ymd(2020, 1, 1);
-        params.not_after = date_time_ymd(expiry_year, 1, 1);
-        pems.push(params.self_signed(&key).expect("a certificate").pem());
-    }
-
-    let pem = pems.swap_remove(1);
-    let authority = TestCa { issuer: rcgen::Issuer::new(params, key), pem };
+    let authority = TestCa::new();
     let leaf = authority.issue_cert();
 
-    for (ca_pem, is_refused) in [(&pems[0], true), (&authority.pem, false)] {
+    for (ca_pem, is_refused) in
+        [(authority.expired_certificate().pem(), true), (authority.pem(), false)]
+    {
         let mut tls_settings = write_cert_files(&dir, &leaf);
         tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", ca_pem));
         let server = start_tls_server(tls_settings);
@@ -289,7 +282,7 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
         authority.issue_cert_with(|params| params.not_after = date_time_ymd(year, 1, 1))
     };
     let mut tls_settings = write_cert_files(&dir, &issue_cert_until(2031));
-    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", authority.pem()));
     let expiry_tracker = Arc::clone(&tls_settings.expiry);
     let server = FakeServer::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],

@@ -5,35 +5,10 @@ use std::sync::Arc;
 use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
 use mainstay_tls::{TlsExpiryTracker, TlsFileKind};
 use mainstay_types::base64;
-use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber};
+use rcgen::SerialNumber;
 use rustls::HandshakeKind;
 
 use super::*;
-
-/// Builds a DER-encoded CRL that revokes `serials` and whose next update is due in `year`.
-fn build_crl_until(authority: &TestCa, serials: &[&[u8]], year: i32) -> Vec<u8> {
-    let issue_time = rcgen::date_time_ymd(2020, 1, 1);
-    let revocation_entry = |serial: &&[u8]| RevokedCertParams {
-        serial_number: SerialNumber::from_slice(serial),
-        revocation_time: issue_time,
-        reason_code: None,
-        invalidity_date: None,
-    };
-
-    let params = CertificateRevocationListParams {
-        this_update: issue_time,
-        next_update: rcgen::date_time_ymd(year, 1, 1),
-        crl_number: SerialNumber::from(1),
-        issuing_distribution_point: None,
-        revoked_certs: serials.iter().map(revocation_entry).collect(),
-        key_identifier_method: KeyIdMethod::Sha256,
-    };
-    params.signed_by(&authority.issuer).expect("a list").der().to_vec()
-}
-
-fn build_crl(authority: &TestCa, serials: &[&[u8]]) -> Vec<u8> {
-    build_crl_until(authority, serials, 2100)
-}
 
 fn encode_crls_as_pem(ders: &[Vec<u8>]) -> Vec<u8> {
     let encode_block = |der: &Vec<u8>| {
@@ -65,7 +40,7 @@ impl CrlFixture {
         });
 
         let mut tls_settings = write_cert_files(&dir, &authority.issue_cert());
-        tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+        tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", authority.pem()));
         tls_settings.crl_file = Some(dir.join("revoked.crl"));
 
         let fixture = CrlFixture { dir, authority, clients, tls_settings };
@@ -75,14 +50,13 @@ impl CrlFixture {
 
     /// Atomically replaces the CRL file with `bytes`.
     fn write_crl(&self, bytes: &[u8]) {
-        std::fs::write(self.dir.join("new"), bytes).expect("written");
-        std::fs::rename(self.dir.join("new"), self.dir.join("revoked.crl")).expect("renamed");
+        replace_file(&self.dir, "revoked.crl", bytes);
     }
 
     /// Writes a CRL that revokes exactly the clients with these indexes.
     fn revoke(&self, clients: &[usize]) {
         let serials: Vec<&[u8]> = clients.iter().map(|n| SERIALS[*n]).collect();
-        self.write_crl(&build_crl(&self.authority, &serials));
+        self.write_crl(&self.authority.issue_crl(&serials));
     }
 
     fn config(&self, client: usize) -> ClientConfig {
@@ -119,7 +93,7 @@ fn crl_rejects_revoked_certificates_and_is_reloaded() {
         assert_eq!(fixture.probe_rejections(&address).await, [false, false]);
 
         // One file may contain several lists.
-        let crls = SERIALS.map(|serial| build_crl(&fixture.authority, &[serial]));
+        let crls = SERIALS.map(|serial| fixture.authority.issue_crl(&[serial]));
         fixture.write_crl(&encode_crls_as_pem(&crls));
         assert_eq!(fixture.probe_rejections(&address).await, [true, true]);
         fixture.write_crl(&encode_crls_as_pem(&crls[..1]));
@@ -138,7 +112,7 @@ fn invalid_crl_keeps_last_valid_crl_in_effect() {
     run(async {
         assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
 
-        let valid_crl = build_crl(&fixture.authority, &SERIALS);
+        let valid_crl = fixture.authority.issue_crl(&SERIALS);
         let invalid_crls: [&[u8]; 5] = [
             b"",
             b"-----BEGIN X509 CRL-----",
@@ -278,12 +252,11 @@ fn tls_sessions_are_never_resumed() {
         for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
             let provider = Arc::new(aws_lc_rs::default_provider());
             let leaf = &fixture.clients[0];
-            let key = PrivateKeyDer::from_pem_slice(leaf.key.as_bytes()).expect("PEM");
             let config = ClientConfig::builder_with_provider(provider)
                 .with_protocol_versions(&[version])
                 .expect("a version")
                 .with_root_certificates(fixture.authority.roots())
-                .with_client_auth_cert(vec![parse_pem_cert(&leaf.cert)], key)
+                .with_client_auth_cert(leaf.chain_der(), leaf.key_der())
                 .expect("a matching key");
 
             // The client would resume a session if the server offered one.
@@ -305,28 +278,25 @@ fn tls_sessions_are_never_resumed() {
 fn revoked_intermediate_ca_invalidates_its_leaf_certificates() {
     let fixture = CrlFixture::new("crl-intermediate");
     let root_ca = TestCa::new();
-    let create_intermediate_ca = |serial: &[u8]| {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = ca_params();
-        params.serial_number = Some(SerialNumber::from_slice(serial));
-        let pem = params.signed_by(&key, &root_ca.issuer).expect("a certificate").pem();
-        TestCa { issuer: Issuer::new(params, key), pem }
-    };
-    let intermediate_cas = SERIALS.map(create_intermediate_ca);
+    let intermediate_cas = SERIALS.map(|serial| {
+        root_ca.issue_intermediate(|params| {
+            params.serial_number = Some(SerialNumber::from_slice(serial));
+        })
+    });
     let clients = [0, 1].map(|n: usize| {
         let leaf = intermediate_cas[n].issue_cert();
-        LeafCert { cert: format!("{}{}", leaf.cert, intermediate_cas[n].pem), ..leaf }
+        LeafCert { cert: format!("{}{}", leaf.cert, intermediate_cas[n].pem()), ..leaf }
     });
 
     let mut tls_settings = fixture.tls_settings.clone();
-    tls_settings.trusted_ca_file = Some(replace_file(&fixture.dir, "root.pem", &root_ca.pem));
+    tls_settings.trusted_ca_file = Some(replace_file(&fixture.dir, "root.pem", root_ca.pem()));
     let server = start_tls_server(tls_settings);
     let make_client_config =
         |n: usize| client_config(fixture.authority.roots(), Some(&clients[n]), &["http/1.1"]);
 
     run(async {
         for revoked_index in [0, 1] {
-            fixture.write_crl(&build_crl(&root_ca, &[SERIALS[revoked_index]]));
+            fixture.write_crl(&root_ca.issue_crl(&[SERIALS[revoked_index]]));
             for n in [0, 1] {
                 let is_rejected =
                     is_closed_after_handshake(&server.address(), make_client_config(n)).await;
@@ -336,17 +306,11 @@ fn revoked_intermediate_ca_invalidates_its_leaf_certificates() {
     });
 }
 
-fn ca_params() -> CertificateParams {
-    let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params
-}
-
 /// A CRL stays in effect after its next update is due, as in etcd. Metrics report that date.
 #[test]
 fn overdue_crl_stays_in_effect() {
     let fixture = CrlFixture::new("crl-overdue");
-    fixture.write_crl(&build_crl_until(&fixture.authority, &SERIALS[..1], 2021));
+    fixture.write_crl(&fixture.authority.issue_crl_until(&SERIALS[..1], 2021));
     let expiry_tracker = Arc::<TlsExpiryTracker>::default();
     let tls_settings =
         TlsSettings { expiry: Arc::clone(&expiry_tracker), ..fixture.tls_settings.clone() };

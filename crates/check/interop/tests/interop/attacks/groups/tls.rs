@@ -8,12 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports};
+use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_testing::{MemberPorts, TIMEOUT};
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    RevokedCertParams, SerialNumber, date_time_ymd,
-};
+use rcgen::{DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose, SerialNumber, date_time_ymd};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::version::{TLS12, TLS13};
@@ -29,12 +26,6 @@ const SERVER_AND_CLIENT_AUTH: [ExtendedKeyUsagePurpose; 2] =
     [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 /// Serial number of the revoked certificate.
 const REVOKED_SERIAL: u64 = 4711;
-
-/// A self-signed CA that issues certificates and revocation lists.
-struct CertificateAuthority {
-    issuer: Issuer<'static, KeyPair>,
-    pem: String,
-}
 
 /// The attributes of a certificate to issue.
 struct CertificateSpec<'a> {
@@ -57,66 +48,30 @@ const fn certificate_spec(name: &str) -> CertificateSpec<'_> {
     }
 }
 
-impl CertificateAuthority {
-    fn new(name: &str) -> CertificateAuthority {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(Vec::new()).expect("the parameters are valid");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+fn create_ca(name: &str) -> TestCa {
+    TestCa::with_params(|params| {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.distinguished_name.push(DnType::CommonName, name);
-        let pem = params.self_signed(&key).expect("a certificate").pem();
-        CertificateAuthority { issuer: Issuer::new(params, key), pem }
-    }
+    })
+}
 
-    /// Writes `NAME.crt` and `NAME.key`.
-    fn issue(&self, directory: &Path, spec: &CertificateSpec<'_>) {
-        let key = KeyPair::generate().expect("a key");
-        let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
-        let mut params = CertificateParams::new(names).expect("the parameters are valid");
+/// Writes `NAME.crt` and `NAME.key`.
+fn write_certificate(ca: &TestCa, directory: &Path, spec: &CertificateSpec<'_>) {
+    let leaf = ca.issue_cert_with(|params| {
         params.not_before = date_time_ymd(spec.start_year, 1, 1);
         params.not_after = date_time_ymd(spec.expiry_year, 1, 1);
         params.serial_number = Some(SerialNumber::from(spec.serial));
         params.distinguished_name.push(DnType::CommonName, spec.name);
         params.extended_key_usages = spec.key_usages.to_vec();
-        let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-
-        let write_atomically = |extension: &str, pem: String| {
-            let temp_path = directory.join(format!("{}.part", spec.name));
-            fs::write(&temp_path, pem).expect("the file is accessible");
-            fs::rename(temp_path, directory.join(format!("{}.{extension}", spec.name)))
-                .expect("the file is accessible");
-        };
-        write_atomically("key", key.serialize_pem());
-        write_atomically("crt", certificate.pem());
-    }
-
-    /// Writes the revocation list, which contains [`REVOKED_SERIAL`].
-    fn write_crl(&self, path: &Path) {
-        let revoked_cert = RevokedCertParams {
-            serial_number: SerialNumber::from(REVOKED_SERIAL),
-            revocation_time: date_time_ymd(2021, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        };
-        let params = CertificateRevocationListParams {
-            this_update: date_time_ymd(2021, 1, 1),
-            next_update: date_time_ymd(2096, 1, 1),
-            crl_number: SerialNumber::from(1_u64),
-            issuing_distribution_point: None,
-            revoked_certs: vec![revoked_cert],
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-
-        let crl = params.signed_by(&self.issuer).expect("the CRL is signed");
-        fs::write(path, crl.der()).expect("the file is accessible");
-    }
+    });
+    leaf.write_files(directory, spec.name);
 }
 
 /// A member that requires TLS and a client certificate on its client port.
 struct TlsTarget {
     member: StandaloneMember,
     directory: TestDirectory,
-    ca: CertificateAuthority,
+    ca: TestCa,
     port: u16,
     /// The port offered to the [`ExtraFlagsFn`], for an HTTP or peer listener.
     extra_port: u16,
@@ -132,15 +87,16 @@ fn no_extra_flags(_directory: &Path, _port: u16) -> Vec<String> {
 impl TlsTarget {
     fn start(kind: EtcdKind, name: &str, extra_flags: ExtraFlagsFn) -> TlsTarget {
         let directory = TestDirectory::new(&format!("holes-{name}"));
-        let ca = CertificateAuthority::new("ca");
-        fs::write(directory.path().join("ca.crt"), &ca.pem).expect("the file is accessible");
-        ca.issue(directory.path(), &certificate_spec("server"));
-        ca.issue(directory.path(), &certificate_spec("client"));
-        ca.issue(
+        let ca = create_ca("ca");
+        replace_file(directory.path(), "ca.crt", ca.pem());
+        write_certificate(&ca, directory.path(), &certificate_spec("server"));
+        write_certificate(&ca, directory.path(), &certificate_spec("client"));
+        write_certificate(
+            &ca,
             directory.path(),
             &CertificateSpec { serial: REVOKED_SERIAL, ..certificate_spec("revoked") },
         );
-        ca.write_crl(&directory.path().join("crl"));
+        replace_file(directory.path(), "crl", ca.issue_crl(&[&REVOKED_SERIAL.to_be_bytes()]));
 
         let MemberPorts { client: port, peer: extra_port } = free_ports();
         let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
@@ -276,18 +232,23 @@ pub(crate) fn use_invalid_certificates(kind: EtcdKind) -> Vulnerabilities {
     let target = TlsTarget::start(kind, "wrong-cert", no_extra_flags);
     let directory = target.directory.path();
     let server_usage = [ExtendedKeyUsagePurpose::ServerAuth];
-    target.ca.issue(
+    write_certificate(
+        &target.ca,
         directory,
         &CertificateSpec { key_usages: &server_usage, ..certificate_spec("for-servers") },
     );
-    target
-        .ca
-        .issue(directory, &CertificateSpec { expiry_year: 2021, ..certificate_spec("expired") });
-    target
-        .ca
-        .issue(directory, &CertificateSpec { start_year: 2095, ..certificate_spec("not-yet") });
+    write_certificate(
+        &target.ca,
+        directory,
+        &CertificateSpec { expiry_year: 2021, ..certificate_spec("expired") },
+    );
+    write_certificate(
+        &target.ca,
+        directory,
+        &CertificateSpec { start_year: 2095, ..certificate_spec("not-yet") },
+    );
     // This CA has the same name as the trusted one, but a different key.
-    CertificateAuthority::new("ca").issue(directory, &certificate_spec("stranger"));
+    write_certificate(&create_ca("ca"), directory, &certificate_spec("stranger"));
 
     let mut findings = Vec::new();
     assert!(target.tls_client(Some("client")).is_accepted(target.port));
@@ -334,7 +295,7 @@ pub(crate) fn replace_server_certificate(kind: EtcdKind) -> Vulnerabilities {
         || target.tls_client(Some("client")).fetch_server_certificate(target.port);
     let old_certificate = fetch_certificate().expect("a certificate");
 
-    target.ca.issue(target.directory.path(), &certificate_spec("server"));
+    write_certificate(&target.ca, target.directory.path(), &certificate_spec("server"));
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if fetch_certificate().is_some_and(|certificate| certificate != old_certificate) {
@@ -345,9 +306,9 @@ pub(crate) fn replace_server_certificate(kind: EtcdKind) -> Vulnerabilities {
 }
 
 fn peer_tls_flags(directory: &Path, port: u16) -> Vec<String> {
-    let ca = CertificateAuthority::new("peers");
-    fs::write(directory.join("peers.crt"), &ca.pem).expect("the file is accessible");
-    ca.issue(directory, &certificate_spec("peer"));
+    let ca = create_ca("peers");
+    replace_file(directory, "peers.crt", ca.pem());
+    write_certificate(&ca, directory, &certificate_spec("peer"));
 
     let path = |name: &str| directory.join(name).display().to_string();
     let url = format!("https://127.0.0.1:{port}");
