@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_certificates::{describe_handshake_error, is_certificate_rejection};
+use mainstay_env_os::threads;
 use mainstay_limits::Limit;
 use mainstay_tls::{RevocationGuard, ServerTls, run_until_revoked};
 use mainstay_types::limits::SPARE_CONNECTIONS;
@@ -147,12 +148,13 @@ impl AcceptLoop {
         let accept_loop = Rc::new(self);
         let mut accept_tasks = JoinSet::new();
         for (listener_index, acceptor) in acceptors {
-            accept_tasks.spawn_local(accept_connections(
+            let task = accept_connections(
                 Rc::clone(&accept_loop),
                 listener_index,
                 acceptor,
                 negotiators.clone(),
-            ));
+            );
+            accept_tasks.spawn_local(threads::report_panic(task));
         }
         drop(negotiators);
 
@@ -164,7 +166,7 @@ impl AcceptLoop {
                 Some(connection) = new_connections.recv() => {
                     let task =
                         negotiate_connection(Rc::clone(&accept_loop), connection, next_shard);
-                    negotiation_tasks.spawn_local(task);
+                    negotiation_tasks.spawn_local(threads::report_panic(task));
                     next_shard += 1;
                 }
                 Some(_) = negotiation_tasks.join_next() => {}

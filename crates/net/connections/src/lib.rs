@@ -53,7 +53,7 @@ pub use connection_permit::ConnectionPermits;
 pub use flood_guard::{FloodGuard, PollStartSignal};
 pub use http1::{Http1Connection, serve_http1};
 pub use keepalive::Http2Keepalive;
-pub use listener::{Acceptor, ListenerKind, ServerListener, bind_tcp};
+pub use listener::{Acceptor, ListenerKind, ReservedPort, ServerListener, bind_tcp};
 pub use messages::{GrpcMessageReader, MessageReservation, reject_excess_call, too_large_status};
 pub use metrics::add_limit_metrics;
 pub use ping_policy::{PingGoAway, PingPolicy};

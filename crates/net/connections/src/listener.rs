@@ -5,7 +5,7 @@ mod tests;
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -170,7 +170,36 @@ pub fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
     }
 }
 
+/// A free TCP port, which the kernel assigns to no other socket while this value exists.
+///
+/// The socket is bound but does not listen. Connections are therefore refused until [`bind_tcp`]
+/// binds the same port, which `SO_REUSEADDR` permits.
+pub struct ReservedPort {
+    /// The port number.
+    pub number: u16,
+    _socket: OwnedFd,
+}
+
+impl ReservedPort {
+    /// Reserves a port on all addresses.
+    ///
+    /// # Errors
+    /// Fails if no port or file descriptor is available.
+    pub fn new() -> io::Result<ReservedPort> {
+        let socket = bind_socket((Ipv6Addr::UNSPECIFIED, 0).into(), false)
+            .or_else(|_| bind_socket((Ipv4Addr::UNSPECIFIED, 0).into(), false))?;
+        let address = SocketAddr::try_from(net::getsockname(&socket)?)?;
+        Ok(ReservedPort { number: address.port(), _socket: socket })
+    }
+}
+
 fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
+    let socket = bind_socket(address, reuse_port)?;
+    listen_with_max_backlog(&socket)?;
+    Ok(socket.into())
+}
+
+fn bind_socket(address: SocketAddr, reuse_port: bool) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
 
@@ -185,8 +214,7 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     }
 
     net::bind(&socket, &address)?;
-    listen_with_max_backlog(&socket)?;
-    Ok(socket.into())
+    Ok(socket)
 }
 
 /// Starts listening with the longest possible accept queue, as Go does, or enlarges the queue of a

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
+use mainstay_env_os::threads;
+
 use super::ServerTls;
 
 /// How often the files are checked for changes.
@@ -43,7 +45,7 @@ impl TlsReloadThread {
                 }
             }
         };
-        std::thread::Builder::new().name("certificates".to_owned()).spawn(run_reload_loop)?;
+        threads::spawn("certificates", run_reload_loop)?;
         Ok(Some(TlsReloadThread { _stop: stop_sender }))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_certificates::{Certificate, with_handshake_reason};
+use mainstay_env_os::threads;
 use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -76,7 +77,7 @@ impl ServerTls {
                 tls.reload_if_changed();
                 drop(permit);
             };
-            tokio::task::spawn_blocking(reload).await
+            threads::spawn_blocking(reload).await
         };
 
         // The task also fails if the runtime is shutting down, which aborts the handshake anyway.

@@ -7,50 +7,38 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread;
+use std::path::Path;
 use std::time::{Duration, Instant};
+
+use parking_lot::FairMutex;
+use tokio::sync::Semaphore;
+
+use crate::threads;
 
 /// Number of bytes that are freed in one step.
 const STEP_BYTES: u64 = 4 << 20;
 /// Minimum pause between two steps. Each pause is at least three times as long as the step before
 /// it.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// Maximum number of queued files, each holding a descriptor. Further files are freed in one step.
-const QUEUED_FILES_MAX: usize = 32;
+/// Maximum number of files in progress, each with a thread and a descriptor. Further files are
+/// freed in one step.
+const FILES_MAX: usize = 32;
 /// How many times to check whether all other handles to a removed file have been closed.
 const CLOSE_CHECKS: usize = 10;
 
-/// A file that has been unlinked but is still open.
-struct RemovedFile {
-    file: File,
-    /// The directory that contained the file.
-    dir: PathBuf,
-}
+static FILE_PERMITS: Semaphore = Semaphore::const_new(FILES_MAX);
+/// Held during a step and the pause after it, so that the rate applies to all files together.
+static STEP_LOCK: FairMutex<()> = FairMutex::new(());
 
-/// Channel to the thread that frees files. `None` if the thread could not be started.
-static QUEUE: LazyLock<Option<SyncSender<RemovedFile>>> = LazyLock::new(|| {
-    let (sender, receiver) = sync_channel::<RemovedFile>(QUEUED_FILES_MAX);
-    let truncate_files = move || {
-        for RemovedFile { file, dir } in receiver {
-            // After an error, closing the file frees its remaining blocks.
-            let _ = truncate_gradually(&file, &dir);
-        }
-    };
-
-    thread::Builder::new().name("free".into()).spawn(truncate_files).ok()?;
-    Some(sender)
-});
-
-/// Frees the blocks of a removed file in the background. If that fails, the file system frees them
-/// when the file is closed.
+/// Frees the blocks of a removed file in the background. If that fails or the member stops, the
+/// file system frees them when the file is closed.
 pub(crate) fn enqueue(file: File, path: &Path) {
-    if let (Some(sender), Some(dir)) = (&*QUEUE, path.parent()) {
-        // If the channel is full, the file is closed here, which frees its blocks immediately.
-        let _ = sender.try_send(RemovedFile { file, dir: dir.to_owned() });
-    }
+    let Some(dir) = path.parent().map(Path::to_owned) else { return };
+    let Ok(permit) = FILE_PERMITS.try_acquire() else { return };
+    let _ = threads::spawn("free", move || {
+        let _ = truncate_gradually(&file, &dir);
+        drop(permit);
+    });
 }
 
 fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
@@ -66,9 +54,10 @@ fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
     let mut len = metadata.len();
     while len > 0 {
         len = len.saturating_sub(STEP_BYTES);
+        let _step_guard = STEP_LOCK.lock();
         let step_start = Instant::now();
         file.set_len(len)?;
-        thread::sleep(PAUSE_MIN.max(3 * step_start.elapsed()));
+        threads::sleep(PAUSE_MIN.max(3 * step_start.elapsed())).map_err(io::Error::other)?;
     }
     Ok(())
 }
@@ -82,7 +71,7 @@ fn wait_until_unused(file: &File) -> bool {
         if mainstay_file_lease::is_only_handle(file) {
             return true;
         }
-        thread::sleep(PAUSE_MIN);
+        std::thread::sleep(PAUSE_MIN);
     }
     false
 }

@@ -1,5 +1,6 @@
 //! Implements the [`mainstay_env`] traits with system calls; see [`OsDisk`], [`OsClock`] and
-//! [`OsRng`]. Also handles signals, panics and resource limits, starting from [`prepare_process`].
+//! [`OsRng`]. Also handles signals, panics and resource limits, starting from [`prepare_process`],
+//! and groups the [`threads`] of a member.
 //!
 //! [`File::sync`](mainstay_env::File::sync) is `fdatasync`: it makes the data and the length
 //! durable, but not the timestamps. Files are created with mode 0600 and directories with 0700, as
@@ -19,6 +20,7 @@ mod process_times;
 mod read_file;
 mod rng;
 mod signals;
+pub mod threads;
 mod yield_to_io;
 
 pub use blocking::BlockingStream;

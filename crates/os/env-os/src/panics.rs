@@ -1,9 +1,13 @@
-//! Panic handling: a panic exits the process unless it occurs in an optional component.
+//! Panic handling: a panic stops the member unless it occurs in an optional component.
 //!
 //! After a panic, the member's state may be inconsistent and must not be served to clients. The
 //! backup archive, the KMS client, traffic statistics and tracing only read that state. They are
 //! the optional components, and run inside [`contain_panic`].
+//!
+//! The binaries call [`exit_on_panic`]. An embedded member learns of a panic from its
+//! [`ThreadGroup`](crate::threads::ThreadGroup) instead.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +20,7 @@ static CONTAINED_PANIC_COUNT: AtomicU64 = AtomicU64::new(0);
 thread_local! {
     static IN_OPTIONAL_COMPONENT: Cell<bool> = const { Cell::new(false) };
     /// Location and message of this thread's last contained panic.
-    static LAST_PANIC: Cell<String> = const { Cell::new(String::new()) };
+    static LAST_PANIC: Cell<Option<String>> = const { Cell::new(None) };
 }
 
 /// The error returned when an optional component panics.
@@ -37,7 +41,7 @@ pub fn exit_on_panic() {
         }
 
         CONTAINED_PANIC_COUNT.fetch_add(1, Ordering::Relaxed);
-        LAST_PANIC.set(panic.to_string());
+        LAST_PANIC.set(Some(panic.to_string()));
     }));
 }
 
@@ -58,7 +62,21 @@ pub fn contain_panic<T>(
     }));
     IN_OPTIONAL_COMPONENT.set(was_in_optional_component);
 
-    result.map_err(|_| ContainedPanic { component, message: LAST_PANIC.take() })
+    result.map_err(|payload| {
+        let message = LAST_PANIC.take().unwrap_or_else(|| {
+            // The hook of `exit_on_panic` is not installed.
+            CONTAINED_PANIC_COUNT.fetch_add(1, Ordering::Relaxed);
+            panic_message(&*payload)
+        });
+        ContainedPanic { component, message }
+    })
+}
+
+/// Returns the message of a caught panic.
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
+    let literal = payload.downcast_ref::<&str>().copied();
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    literal.or(formatted).unwrap_or("the panic has no message").to_owned()
 }
 
 /// Prevents panics on this thread from exiting the process. Meant for the threads of an optional

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use mainstay_env_os::threads;
 
 use crate::{RotationPolicy, time};
 
@@ -186,8 +187,7 @@ impl Compressor {
     pub(crate) fn start(rotated_files: RotatedFiles) -> io::Result<Compressor> {
         let (wakeups, receiver) = sync_channel(1);
         let run_compressor = move || compress_on_wakeup(&rotated_files, &receiver);
-        let thread =
-            std::thread::Builder::new().name("log-compress".to_owned()).spawn(run_compressor)?;
+        let thread = threads::spawn("log-compress", run_compressor)?;
 
         let compressor = Compressor { wakeups: Some(wakeups), thread: Some(thread) };
         compressor.wake();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, Bytes};
 use futures_util::StreamExt as _;
 use mainstay_archive::{ArchiveStore, ArchiveStoreError, ListedObject};
-use mainstay_env_os::{FileStamp, contain_panic, contain_panics_on_thread};
+use mainstay_env_os::{FileStamp, contain_panic, contain_panics_on_thread, threads};
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -195,8 +195,9 @@ impl StoreConnection {
     fn run_request<T>(&self, body_len: u64, request: impl Future<Output = T>) -> io::Result<T> {
         let timeout = REQUEST_TIMEOUT + Duration::from_secs(body_len / BYTES_PER_SECOND_MIN);
         let request = async { tokio::time::timeout(timeout, request).await };
+        let run = || self.runtime.block_on(threads::until_canceled(request));
         let result =
-            contain_panic("store", || self.runtime.block_on(request)).map_err(io::Error::other)?;
+            contain_panic("store", run).map_err(io::Error::other)?.map_err(io::Error::other)?;
         result.map_err(|_| io::Error::other(format!("the store has not responded in {timeout:?}")))
     }
 }

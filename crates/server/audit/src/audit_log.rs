@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use mainstay_env_os::threads;
 use mainstay_logging::{LogFile, RotationPolicy, now_micros, push_timestamp};
 use mainstay_types::limits::{
     AUDIT_QUEUE_BYTES_MAX, AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_WAITING_MAX,
@@ -96,7 +97,7 @@ impl AuditLog {
             path_checked_at: Instant::now(),
             error_logged_at: None,
         };
-        std::thread::Builder::new().name("audit".to_owned()).spawn(move || writer.run(commands))?;
+        threads::spawn("audit", move || writer.run(commands))?;
 
         let free_bytes = Arc::new(Semaphore::new(AUDIT_QUEUE_BYTES_MAX));
         Ok(AuditLog { policy: Arc::new(settings.policy), counters, queue, free_bytes })

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore, classify};
 use mainstay_backend::bolt::{self, ExportedDbFile};
 use mainstay_credentials::ClientOrigin;
+use mainstay_env_os::threads;
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
 use mainstay_member_runtime::{
@@ -133,7 +134,7 @@ macro_rules! propose {
 impl MemberApi for LocalMember {
     async fn run_on_shard(&self) {
         let handle = self.handle.clone();
-        tokio::task::spawn_local(async move { handle.report_progress().await });
+        threads::spawn_local(async move { handle.report_progress().await });
         self.handle.run_mailbox().await;
     }
 

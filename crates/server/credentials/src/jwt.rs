@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use mainstay_env_os::FileReloader;
+use mainstay_env_os::{FileReloader, threads};
 use mainstay_types::base64;
 use mainstay_types::limits::JWTS_CACHED_MAX;
 use parking_lot::{Mutex, RwLock};
@@ -277,13 +277,14 @@ impl JwtProvider {
     /// Fails if the thread cannot be spawned.
     pub fn start_reloading(self: &Arc<JwtProvider>) -> std::io::Result<()> {
         let weak_provider = Arc::downgrade(self);
-        let reload_periodically = move || loop {
-            std::thread::sleep(RELOAD_INTERVAL);
-            let Some(provider) = weak_provider.upgrade() else { return };
-            provider.reload_changed_keys(wall_clock);
+        let reload_periodically = move || {
+            while threads::sleep(RELOAD_INTERVAL).is_ok() {
+                let Some(provider) = weak_provider.upgrade() else { return };
+                provider.reload_changed_keys(wall_clock);
+            }
         };
 
-        std::thread::Builder::new().name("token-keys".to_owned()).spawn(reload_periodically)?;
+        threads::spawn("token-keys", reload_periodically)?;
         Ok(())
     }
 

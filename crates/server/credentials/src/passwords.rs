@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bcrypt::Version;
+use mainstay_env_os::threads;
 use mainstay_limits::ClientLimits;
 use mainstay_types::limits::{BCRYPT_PADDED_COST_MAX, PASSWORD_BYTES_MAX, PASSWORD_THREADS_MAX};
 use parking_lot::Mutex;
@@ -205,10 +206,9 @@ impl PasswordHasher {
         for running_threads in 0..worker_thread_count() {
             let worker_state = Arc::clone(&self.worker_state);
             // The threads are detached, and exit when the queue is closed.
-            let spawn_result =
-                std::thread::Builder::new().name("passwords".into()).spawn(move || {
-                    worker_state.queue.run_jobs();
-                });
+            let spawn_result = threads::spawn("passwords", move || {
+                worker_state.queue.run_jobs();
+            });
             match spawn_result {
                 Ok(_) => {}
                 // The pool works as long as it has at least one thread.

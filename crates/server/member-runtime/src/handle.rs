@@ -533,6 +533,11 @@ impl MemberHandle {
         self.shared.stop.wait().await
     }
 
+    /// Returns what [`MemberHandle::stopped`] would, or `None` if it would wait.
+    pub fn stop_reason(&self) -> Option<StopReason> {
+        self.shared.stop.reason()
+    }
+
     /// Returns the members, cluster version and downgrade state as of the last applied entry.
     pub fn membership(&self) -> Arc<Membership> {
         self.shared.published.owned_membership()

@@ -48,8 +48,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use mainstay_env::{Clock, Disk, Rng};
+use mainstay_env_os::threads::spawn;
 
-use assembly::{AssembledMember, MemberEnvironment, PartName};
+use assembly::{AssembledMember, MemberEnvironment, MemberParts, PartName};
 use leader::corruption::CorruptionChecker;
 use leader::version_monitor::VersionMonitor;
 use shared::Shared;
@@ -152,8 +153,9 @@ impl MemberRuntime {
     /// Stops the threads in the order in which work flows through them. All applied entries are
     /// committed to the database, unless the disk is full. They are in the WAL in either case.
     ///
-    /// A thread that is waiting for a peer or computing a hash may keep files open after this
-    /// function returns.
+    /// The remaining threads exit, and the files close, once the transport has stopped and the last
+    /// [`MemberHandle`] is dropped. To wait for that, start the member in a
+    /// [`ThreadGroup`](mainstay_env_os::threads::ThreadGroup).
     pub fn stop(mut self) {
         let shared = Arc::clone(&self.handle.shared);
         if matches!(shared.stop.reason(), Some(StopReason::Diverged { .. }))
@@ -168,6 +170,8 @@ impl MemberRuntime {
         // Each thread hands its remaining work to the next one before it exits.
         shared.consensus.stop();
         self.join_part_thread(PartName::Consensus);
+        // After a panic, the consensus thread exits without doing this itself.
+        shared.consensus.shut_down();
         shared.apply.stop();
         self.join_part_thread(PartName::Apply);
         shared.committer.stop();
@@ -204,31 +208,43 @@ fn start_threads(
 ) -> std::io::Result<MemberRuntime> {
     let is_new = booted.is_new;
     let (read_pool, read_workers) = ReadPool::new(read_thread_count());
-    let mut helper_threads = read_workers.start()?;
+    let helper_threads = read_workers.start()?;
     let AssembledMember { shared, parts, ready, shutdown_sender, shutdown, .. } =
         AssembledMember::new(options, env, booted, read_pool);
 
-    let mut part_threads = Vec::new();
-    for (name, part) in parts {
-        let thread = spawn_part_thread(name, part, &shared)?;
-        // Two threads are never joined: hashing a large store takes seconds, and the log reader
-        // exits only when the last handle is dropped.
-        if !matches!(name, PartName::CompactHash | PartName::LogRead) {
-            part_threads.push((name, thread));
-        }
-    }
-
-    helper_threads.push(start_watchdog(&shared, &shutdown, &ready)?);
-    start_monitors(&shared, &shutdown, &mut helper_threads)?;
-
-    Ok(MemberRuntime {
+    let mut runtime = MemberRuntime {
         handle: MemberHandle { shared },
         ready,
         shutdown_sender: Some(shutdown_sender),
-        part_threads,
+        part_threads: Vec::new(),
         helper_threads,
         is_new,
-    })
+    };
+
+    if let Err(error) = spawn_member_threads(&mut runtime, parts, &shutdown) {
+        runtime.stop();
+        return Err(error);
+    }
+    Ok(runtime)
+}
+
+fn spawn_member_threads(
+    runtime: &mut MemberRuntime,
+    parts: MemberParts,
+    shutdown: &Receiver<()>,
+) -> std::io::Result<()> {
+    let shared = &runtime.handle.shared;
+    for (name, part) in parts {
+        let thread = spawn_part_thread(name, part, shared)?;
+        // `stop` does not wait for these: hashing a large store takes seconds, and the log reader
+        // exits only when the last handle is dropped.
+        if !matches!(name, PartName::CompactHash | PartName::LogRead) {
+            runtime.part_threads.push((name, thread));
+        }
+    }
+
+    runtime.helper_threads.push(start_watchdog(shared, shutdown, &runtime.ready)?);
+    start_monitors(shared, shutdown, &mut runtime.helper_threads)
 }
 
 /// Spawns a thread that runs `part` until the part finishes.
@@ -263,7 +279,7 @@ fn start_watchdog(
     let (report_sender, report_receiver) =
         std::sync::mpsc::sync_channel::<WatchdogReport>(QUEUED_REPORTS_MAX);
     let events = shared.options.events.clone();
-    // This thread is never joined, because the logger may hang.
+    // `stop` does not wait for this thread, because the logger may hang.
     drop(spawn("watchdog-log", move || {
         for report in &report_receiver {
             report.log(&events);
@@ -302,7 +318,7 @@ fn start_monitors(
 ) -> std::io::Result<()> {
     let monitor = VersionMonitor { shared: Arc::clone(shared) };
     let monitor_shutdown = shutdown.clone();
-    // This thread is never joined, because it may be waiting for a peer.
+    // `stop` does not wait for this thread, because it may be waiting for a peer.
     drop(spawn("version", move || monitor.run(&monitor_shutdown))?);
 
     let options = &shared.options;
@@ -315,12 +331,8 @@ fn start_monitors(
     if options.corrupt_check_every.or(options.compact_hash_check_every).is_some() {
         let checker = CorruptionChecker::new(Arc::clone(shared));
         let shutdown = shutdown.clone();
-        // This thread is never joined, because it may be waiting for a peer.
+        // `stop` does not wait for this thread, because it may be waiting for a peer.
         drop(spawn("corruption", move || checker.run(&shutdown))?);
     }
     Ok(())
-}
-
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name.into()).spawn(work)
 }

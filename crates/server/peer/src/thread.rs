@@ -7,6 +7,7 @@ use std::io;
 use std::thread::JoinHandle;
 
 use mainstay_connections::LocalTask;
+use mainstay_env_os::threads;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
@@ -35,7 +36,7 @@ impl TransportThread {
         let (task_sender, mut task_receiver) = mpsc::unbounded_channel::<LocalTask>();
         let (stop_sender, mut stop_receiver) = oneshot::channel();
 
-        let join_handle = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let join_handle = threads::spawn(name, move || {
             let local_set = LocalSet::new();
             local_set.block_on(&runtime, async {
                 loop {
@@ -44,7 +45,7 @@ impl TransportThread {
                         // Dropping the sender also stops the thread.
                         _ = &mut stop_receiver => return,
                         Some(task) = task_receiver.recv() => {
-                            tokio::task::spawn_local(task());
+                            threads::spawn_local(task());
                         }
                     }
                 }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use mainstay_config::Config;
-use mainstay_env_os::{ProcessTimes, RunQueueWaits};
+use mainstay_env_os::{ProcessTimes, RunQueueWaits, threads};
 use mainstay_events::{ClusterEvent, EventKind};
 use mainstay_insight::{
     DynamicSettings, InsightCollector, contain_panic, latency_bucket_index, unix_now_ms,
@@ -48,7 +48,7 @@ impl InsightThread {
     ) -> io::Result<InsightThread> {
         let (stop_tx, stop_rx) = mpsc::channel();
         let (exit_tx, exit_rx) = mpsc::channel::<()>();
-        std::thread::Builder::new().name("insight".into()).spawn(move || {
+        threads::spawn("insight", move || {
             contain_panic(|| load_history(&insight, &history_path(&handle)));
 
             let run_sampler =

@@ -159,7 +159,7 @@ fn exit_code_for_stop(reason: &StopReason) -> u8 {
         StopReason::Removed => 0,
         StopReason::LostEntries { .. } => EXIT_REPLACE,
         StopReason::Diverged { .. } => EXIT_DIVERGED,
-        StopReason::Failed(_) => 1,
+        StopReason::Failed(_) | StopReason::Panicked(_) => 1,
     }
 }
 

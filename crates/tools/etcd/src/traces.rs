@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use mainstay_client::{Client, ClientOptions};
 use mainstay_config::{Config, TracingConfig};
 use mainstay_env::Rng as _;
-use mainstay_env_os::{OsRng, contain_panic, contain_panics_on_thread};
+use mainstay_env_os::{OsRng, contain_panic, contain_panics_on_thread, threads};
 use mainstay_insight::{CallTrace, InsightCollector, SpanAttribute};
 use mainstay_types::limits::TRACES_WAITING_MAX;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
@@ -42,14 +42,16 @@ pub(crate) fn start(config: &Config, insight: &InsightCollector) -> io::Result<(
         .enable_all()
         .build()?;
     let run_exporter = move || {
-        while let Err(error) =
-            contain_panic("traces", || runtime.block_on(export_traces(&config, &mut traces)))
-        {
+        let mut export =
+            || runtime.block_on(threads::until_canceled(export_traces(&config, &mut traces)));
+        while let Err(error) = contain_panic("traces", &mut export) {
             tracing::warn!(address = config.address, %error, "failed to export traces");
-            std::thread::sleep(EXPORT_PAUSE);
+            if threads::sleep(EXPORT_PAUSE).is_err() {
+                return;
+            }
         }
     };
-    std::thread::Builder::new().name("traces".into()).spawn(run_exporter).map(drop)
+    threads::spawn("traces", run_exporter).map(drop)
 }
 
 async fn export_traces(config: &TracingConfig, traces: &mut Receiver<CallTrace>) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use mainstay_env_os::threads;
 use mainstay_grpc::Status;
 use mainstay_limits::memory::MemoryReservation;
 use tokio::sync::{Semaphore, mpsc};
@@ -58,7 +59,7 @@ impl ResponseChunks {
         send_chunks: impl FnOnce(ChunkSender) -> F,
     ) -> ResponseChunks {
         let (sender, receiver) = mpsc::channel(1);
-        let task = AbortOnDropHandle::new(tokio::task::spawn_local(send_chunks(sender)));
+        let task = AbortOnDropHandle::new(threads::spawn_local(send_chunks(sender)));
         ResponseChunks { remaining_bytes: total_bytes, reservation, receiver, _task: task }
     }
 

@@ -12,6 +12,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Frame as HttpFrame, SizeHint};
 use mainstay_connections::{InFlightGuard, RaftBody};
+use mainstay_env_os::threads;
 use mainstay_grpc::{PREFIX_BYTES, Status, encode_prefix, encode_trailers, errors};
 use mainstay_types::limits::{
     STREAM_COALESCED_FRAME_BYTES_MAX, STREAM_COALESCED_MESSAGE_BYTES_MAX,
@@ -275,7 +276,7 @@ impl StreamingCall {
     /// that stops reading would leave the handler suspended while it holds shared permits or is
     /// queued for them.
     pub(crate) fn detach(mut self) -> StreamingCall {
-        let mut task = AbortOnDropHandle::new(tokio::task::spawn_local(self.handler));
+        let mut task = AbortOnDropHandle::new(threads::spawn_local(self.handler));
         let queue = Rc::clone(&self.queue);
         self.handler = Box::pin(poll_fn(move |cx| {
             queue.borrow_mut().reader_waker = Some(cx.waker().clone());

@@ -27,6 +27,7 @@ use mainstay_connections::{
     PollStartSignal, RequestBody, ShutdownSignal, TrackedResponse, UnreadBody,
     configure_http2_limits, is_raft_path, serve_http1, stream_window,
 };
+use mainstay_env_os::threads;
 use mainstay_limits::memory::MemoryBudget;
 use mainstay_tls::run_until_revoked;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -490,7 +491,7 @@ impl<F: Future<Output = ()> + 'static> Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
         // The task is detached and exits with its call. Wrapping the future in an async block would
         // double its size and add another copy.
-        drop(tokio::task::spawn_local(future));
+        drop(threads::spawn_local(future));
     }
 }
 

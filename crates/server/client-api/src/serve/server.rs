@@ -13,6 +13,7 @@ use mainstay_connections::{
     Http2Keepalive, InFlightCount, ListenerKind, LocalTask, RaftHttpHandler, ServerListener,
     ShutdownSignal, ShutdownTrigger,
 };
+use mainstay_env_os::threads;
 use mainstay_insight::InsightCollector;
 use mainstay_limits::Limit;
 use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
@@ -289,7 +290,7 @@ impl<M: MemberApi> ApiServer<M> {
         let (mut running_server, shards) = self.prepare_shards(shard_count)?;
         for (shard_index, (shard, make_context)) in shards.into_iter().enumerate() {
             let thread_name = format!("shard-{shard_index}");
-            let thread = std::thread::Builder::new().name(thread_name).spawn(move || {
+            let thread = threads::spawn(&thread_name, move || {
                 if let Err(error) = shard.run(make_context) {
                     tracing::error!(error = %error, "a network shard could not run");
                 }
@@ -413,7 +414,7 @@ impl<M: MemberApi> ApiServer<M> {
                 if acceptors.is_empty() { Vec::new() } else { handshake_queues.clone() };
             let thread_name = format!("accept-{thread_index}");
             let member = self.member.clone();
-            let thread = std::thread::Builder::new().name(thread_name).spawn(move || {
+            let thread = threads::spawn(&thread_name, move || {
                 let progress_reporter = member.report_progress();
                 if let Err(error) = accept_loop.run(
                     thread_index,

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use mainstay_connections::AcceptedConnection;
+use mainstay_env_os::threads;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 
@@ -39,14 +40,15 @@ impl Shard {
     pub(crate) async fn serve<M: MemberApi>(mut self, context: Rc<ShardContext<M>>) {
         // The spawned tasks are dropped with the shard's `LocalSet`, after the last connection.
         let member = context.http.member.clone();
-        tokio::task::spawn_local(async move { member.run_on_shard().await });
+        threads::spawn_local(async move { member.run_on_shard().await });
 
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 accepted = self.connections.recv() => match accepted {
                     Some(accepted) => {
-                        connections.spawn_local(connection::serve(Rc::clone(&context), accepted));
+                        let task = connection::serve(Rc::clone(&context), accepted);
+                        connections.spawn_local(threads::report_panic(task));
                     }
                     None => break,
                 },

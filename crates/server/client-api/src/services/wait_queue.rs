@@ -11,6 +11,7 @@
 
 use std::future::Future;
 
+use mainstay_env_os::threads;
 use mainstay_grpc::{Code, Status};
 use tokio::sync::oneshot;
 
@@ -45,7 +46,7 @@ pub(super) async fn wait_in_queue<E: QueueEntry>(
     let (sender, receiver) = oneshot::channel();
     // Wait in a separate task, which can still clean up after this future is dropped.
     if lease == 0 {
-        tokio::task::spawn_local(async move {
+        threads::spawn_local(async move {
             match enqueue.await {
                 Ok(entry) => wait_and_respond(entry, shutdown, sender, false).await,
                 Err(status) => {
@@ -56,7 +57,7 @@ pub(super) async fn wait_in_queue<E: QueueEntry>(
         });
     } else {
         let entry = enqueue.await?;
-        tokio::task::spawn_local(wait_and_respond(entry, shutdown, sender, true));
+        threads::spawn_local(wait_and_respond(entry, shutdown, sender, true));
     }
 
     receiver.await.unwrap_or_else(|_| Err(canceled_status()))

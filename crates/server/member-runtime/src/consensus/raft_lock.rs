@@ -58,6 +58,8 @@ pub(crate) struct RaftLock {
     proposal_bytes: QueueCounter,
     peer_message_bytes: QueueCounter,
     is_waiting_for_round: AtomicBool,
+    /// Taken out during a turn, so that a panic drops it instead of leaving it half updated for the
+    /// next thread.
     state: Mutex<Option<Box<dyn CommandProcessor>>>,
     /// Whether input has arrived that the lock holder may have missed.
     needs_queue_recheck: AtomicBool,
@@ -194,13 +196,12 @@ impl RaftLock {
         for _ in 0..PASSES_MAX {
             // If the lock is taken, its holder sees the flag.
             let Some(mut guard) = self.state.try_lock() else { return };
-            let Some(state) = guard.as_mut() else { return };
-            if !state.has_capacity() {
-                break;
-            }
+            let Some(mut state) = guard.take_if(|state| state.has_capacity()) else { break };
 
             self.needs_queue_recheck.swap(false, Ordering::SeqCst);
-            if state.run_turn() == LoopControl::Stop {
+            let control = state.run_turn();
+            *guard = Some(state);
+            if control == LoopControl::Stop {
                 // The consensus thread completes the shutdown.
                 self.restrict_to_consensus_thread(true);
                 break;
@@ -215,7 +216,7 @@ impl RaftLock {
         self.wake();
     }
 
-    /// Locks the state. Panics if called after [`RaftLock::shut_down`].
+    /// Locks the state. Panics if Raft has stopped.
     pub(crate) fn lock(&self) -> MappedMutexGuard<'_, dyn CommandProcessor> {
         MutexGuard::map(self.state.lock(), |state| {
             &mut **state.as_mut().expect("the state exists until the consensus thread exits")
@@ -242,16 +243,18 @@ impl Part for ConsensusLoop {
         let raft_lock = &self.raft_lock;
         raft_lock.needs_queue_recheck.swap(false, Ordering::SeqCst);
 
-        let mut state = raft_lock.lock();
+        let mut guard = raft_lock.state.lock();
+        let Some(mut state) = guard.take() else { return NextTurn::Never };
         if state.run_turn() == LoopControl::Stop {
             state.drain_before_stop();
-            drop(state);
-            raft_lock.shut_down();
+            drop(guard);
+            state.shut_down();
             return NextTurn::Never;
         }
 
         let next_turn = state.next_turn();
-        drop(state);
+        *guard = Some(state);
+        drop(guard);
         if raft_lock.needs_queue_recheck() { NextTurn::Now } else { next_turn }
     }
 

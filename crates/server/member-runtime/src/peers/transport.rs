@@ -3,7 +3,7 @@
 //! The runtime decides what to send, and a [`Transport`] (see the `peer` crate) decides how.
 //! Incoming messages arrive through the [`MemberHandle`](crate::MemberHandle).
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mainstay_membership::{Member, Membership};
@@ -299,5 +299,53 @@ impl Transport for NoPeers {
         // This cannot fail, because the receiver is still in scope.
         let _ = sender.send(Err(PeerCallError::Unknown(to)));
         receiver
+    }
+}
+
+/// A transport that the member does not own. It behaves like [`NoPeers`] once it has been dropped.
+///
+/// A real transport holds a handle to its member, so a strong reference would form a cycle, which
+/// would keep the member's files open forever.
+impl<T: Transport> Transport for Weak<T> {
+    fn send(&self, messages: Vec<Message>) {
+        upgrade(self).send(messages);
+    }
+
+    fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>) {
+        upgrade(self).send_snapshot(message, db);
+    }
+
+    fn update_members(&self, membership: &Arc<Membership>) {
+        upgrade(self).update_members(membership);
+    }
+
+    fn connected_for(&self, member: MemberId) -> Option<Duration> {
+        upgrade(self).connected_for(member)
+    }
+
+    fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {
+        upgrade(self).call(to, call)
+    }
+
+    fn fetch_db(
+        &self,
+        request: &DbRequest,
+        sink: &mut dyn FnMut(&[u8]) -> std::io::Result<()>,
+    ) -> Result<FetchedDb, PeerFetchError> {
+        upgrade(self).fetch_db(request, sink)
+    }
+
+    fn query_terms(
+        &self,
+        query: &TermQuery,
+    ) -> Vec<(MemberId, Result<TermReport, PeerFetchError>)> {
+        upgrade(self).query_terms(query)
+    }
+}
+
+fn upgrade(transport: &Weak<impl Transport>) -> Arc<dyn Transport> {
+    match transport.upgrade() {
+        Some(transport) => transport,
+        None => Arc::new(NoPeers),
     }
 }

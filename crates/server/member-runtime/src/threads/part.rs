@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use mainstay_env::Clock;
+use mainstay_env_os::threads::has_group_panicked;
 
 use crate::threads::queue::Inbox;
 use crate::threads::watchdog::ThreadActivity;
@@ -40,9 +41,12 @@ pub enum NextTurn {
 
 /// Runs `part` on the calling thread until it finishes or all senders to its inbox are dropped.
 /// Progress is recorded in `activity` for the watchdog.
+///
+/// After a panic on any of the member's threads, its state may be inconsistent. The part then exits
+/// without finishing its work, as in a crash.
 pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&ThreadActivity>) {
     let time_until = |time: Duration| time.saturating_sub(clock.now());
-    loop {
+    while !has_group_panicked() {
         if let Some(activity) = activity {
             activity.record_work_start(part.is_blocked());
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use mainstay_env_os::threads;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -134,7 +135,7 @@ impl ReadPool {
 }
 
 fn spawn_worker(name: String, receiver: Receiver<PoolCommand>) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || {
+    threads::spawn(&name, move || {
         while let Ok(PoolCommand::Run(job)) = receiver.recv() {
             job();
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mainstay_env_os::threads::ThreadPanic;
 use mainstay_types::{Index, MemberId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -48,6 +49,9 @@ pub enum StopReason {
     /// A fatal error occurred, such as a failed sync.
     #[error("{0}")]
     Failed(String),
+    /// A thread of an embedded member panicked.
+    #[error(transparent)]
+    Panicked(ThreadPanic),
 }
 
 /// Signals to all threads that the member must stop. Only the first reason is kept.

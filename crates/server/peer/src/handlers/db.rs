@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use mainstay_connections::RaftBody;
+use mainstay_env_os::threads;
 use mainstay_member_runtime::DbCopy;
 use mainstay_types::limits::{
     PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
@@ -141,13 +142,13 @@ fn stream_db_body(db_copy: Arc<dyn DbCopy>, permit: DbTransferPermit) -> RaftBod
     let (chunk_sender, mut chunk_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     let (body_sender, body_receiver) = mpsc::channel(1);
 
-    tokio::task::spawn_blocking(move || {
+    threads::spawn_blocking(move || {
         if let Err(error) = read_db_chunks(&*db_copy, &chunk_sender) {
             tracing::warn!(error = %error, "failed to send the database to a member");
         }
     });
 
-    tokio::task::spawn_local(async move {
+    threads::spawn_local(async move {
         let _permit = permit;
         while let Some(chunk) = chunk_receiver.recv().await {
             let send_result = tokio::time::timeout(STALL_TIMEOUT, body_sender.send(chunk)).await;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body;
 use mainstay_connections::RaftBody;
+use mainstay_env_os::threads;
 use mainstay_limits::{ClientLimits, Limit};
 use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_raft::{Message, MessageKind};
@@ -279,7 +280,7 @@ where
     let (command_sender, command_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     let limits = shared.memory.limits();
     let shared = Arc::clone(shared);
-    let writer_task = tokio::task::spawn_blocking(move || {
+    let writer_task = threads::spawn_blocking(move || {
         let write_result = write_db_file(&**shared.local_member(), &message, command_receiver);
         write_result.map(|db_len| SavedSnapshot { shared, db_len, message: Some(message) })
     });

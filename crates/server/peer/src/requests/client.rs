@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use mainstay_dial::{HttpProxy, TcpDialer, deadline_after, parse_host_and_port};
+use mainstay_env_os::threads;
 use mainstay_tls::{ClientTls, RevocationGuard, run_until_revoked};
 use mainstay_types::limits::{PEER_DIALS_MAX, PEER_RESPONSE_BYTES_MAX};
 use mainstay_types::url::{SocketAddress, UrlOrigin};
@@ -120,7 +121,7 @@ impl Dialer {
 
         let (sender, connection) =
             http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
-        let task = tokio::task::spawn_local(async move {
+        let task = threads::spawn_local(async move {
             if let Some(Err(error)) = run_until_revoked(revocation_guard.as_ref(), connection).await
             {
                 tracing::debug!(error = %error, "connection to a peer closed");
@@ -190,7 +191,7 @@ impl Dialer {
     pub(crate) async fn reload_certificates(&self) {
         while let Some(tls) = self.tls.clone() {
             // Use a blocking thread, because a certificate revocation list may be large.
-            if tokio::task::spawn_blocking(move || tls.reload_if_changed()).await.is_err() {
+            if threads::spawn_blocking(move || tls.reload_if_changed()).await.is_err() {
                 return;
             }
             tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;

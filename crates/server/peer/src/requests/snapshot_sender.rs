@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
+use mainstay_env_os::threads;
 use mainstay_member_runtime::DbCopy;
 use mainstay_raft::Message;
 use mainstay_types::limits::{PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
@@ -177,7 +178,7 @@ async fn write_request_body(
     let remote_id = peer.id;
     let db_len = db.len();
     let (chunk_sender, mut chunk_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
-    tokio::task::spawn_blocking(move || read_db_chunks(&*db, &chunk_sender));
+    threads::spawn_blocking(move || read_db_chunks(&*db, &chunk_sender));
 
     let mut sent_bytes = 0;
     let mut last_log_time = Instant::now();

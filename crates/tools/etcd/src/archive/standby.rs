@@ -22,7 +22,7 @@ use mainstay_cli::standby::{
 };
 use mainstay_config::Config;
 use mainstay_env::Clock;
-use mainstay_env_os::OsDisk;
+use mainstay_env_os::{OsDisk, threads};
 use mainstay_metrics::MetricsTable;
 use mainstay_types::url::Scheme;
 use tokio::net::TcpListener;
@@ -74,7 +74,7 @@ pub(super) async fn run(
     }
 
     let config = config.clone();
-    let result = tokio::task::spawn_blocking(move || {
+    let result = threads::spawn_blocking(move || {
         follow_until_promoted(archive, &config, archive_interval, &clock, &stats)
     })
     .await?;

@@ -4,8 +4,9 @@
 //! - `archive-keeper` runs the [`ArchiveKeeper`], which writes base snapshots and deletes old data.
 //! - `archive-reads` uses linearizable reads to determine up to what time the member is current.
 //!
-//! The threads are never joined, because a request to the archive's store may hang. After a panic,
-//! a thread starts over as if the member had restarted.
+//! The member stops without waiting for these threads, because a request to the archive's store may
+//! hang. They exit once their group is canceled. After a panic, a thread starts over as if the
+//! member had restarted.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Weak};
@@ -18,7 +19,7 @@ use mainstay_archive::{
 };
 use mainstay_config::ArchiveConfig;
 use mainstay_env::{Clock, Disk};
-use mainstay_env_os::{OsClock, OsDisk, OsRng, contain_panic};
+use mainstay_env_os::{OsClock, OsDisk, OsRng, contain_panic, threads};
 use mainstay_member_runtime::{ArchiveLink, MemberHandle};
 
 use super::failures::{FailureReporter, RETRY_INTERVAL};
@@ -156,10 +157,12 @@ fn spawn_supervised(
     let link = Arc::clone(link);
     let supervise = move || {
         while failure_reporter.ok_or_report(contain_panic(name, || work(&link))).is_none() {
-            std::thread::sleep(RETRY_INTERVAL);
+            if threads::sleep(RETRY_INTERVAL).is_err() {
+                return;
+            }
         }
     };
-    std::thread::Builder::new().name(name.into()).spawn(supervise).map(drop)
+    threads::spawn(name, supervise).map(drop)
 }
 
 /// Uses linearizable reads to record the time up to which this member has applied every
@@ -178,7 +181,9 @@ fn run_linearizable_reads(
         if member.catch_up().is_ok() {
             link.record_linearizable_read(read_start);
         }
-        std::thread::sleep(LINEARIZABLE_READ_INTERVAL);
+        if threads::sleep(LINEARIZABLE_READ_INTERVAL).is_err() {
+            return;
+        }
     }
 }
 
@@ -213,12 +218,15 @@ fn run_archiver(
     }
 
     // Retry only while the store fails or the local log lags, since other errors are permanent.
-    // No deadline is needed here: the process exits when `ArchiveThreads::finish` times out.
+    // No deadline is needed here: the group is canceled after `ArchiveThreads::finish` times out.
     loop {
         match archiver.finish() {
             Ok(true) => return true,
-            Ok(false) | Err(ArchiveError::Store { .. }) => std::thread::sleep(STEP_INTERVAL_MAX),
+            Ok(false) | Err(ArchiveError::Store { .. }) => {}
             Err(_) => return false,
+        }
+        if threads::sleep(STEP_INTERVAL_MAX).is_err() {
+            return false;
         }
     }
 }
@@ -242,6 +250,8 @@ fn run_archive_keeper(
             Some(()) => KEEPER_INTERVAL,
             None => RETRY_INTERVAL,
         };
-        std::thread::sleep(pause);
+        if threads::sleep(pause).is_err() {
+            return;
+        }
     }
 }
