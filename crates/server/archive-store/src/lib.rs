@@ -6,6 +6,7 @@
 mod directory;
 mod remote;
 mod settings;
+pub mod standby;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -18,5 +18,4 @@ pub mod json;
 pub mod number;
 pub mod progress;
 pub mod quote;
-pub mod standby;
 pub mod table;

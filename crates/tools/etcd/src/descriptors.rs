@@ -1,10 +1,9 @@
-//! Checks the open file limit at startup, and warns when usage approaches it.
+//! Warns when the process approaches its open file limit.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use mainstay_env_os::{count_open_descriptors, descriptor_limit};
-use mainstay_types::limits::RESERVED_FDS;
 
 /// Minimum time between two counts of the open file descriptors. Upstream etcd counts them only
 /// every ten minutes, and therefore misses short peaks.
@@ -16,25 +15,6 @@ const PAUSE_FACTOR: u32 = 1_000;
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// Time between two warnings, as in upstream etcd.
 const WARN_INTERVAL: Duration = Duration::from_secs(600);
-
-/// The open file limit is too low to run a member. The message follows upstream etcd.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "file descriptor limit of etcd process is too low; please set higher (limit {0}, recommended \
-     more than {RESERVED_FDS})"
-)]
-pub(crate) struct DescriptorLimitTooLow(u64);
-
-/// Checks that the open file limit leaves some descriptors for client connections.
-///
-/// # Errors
-/// Fails if the limit does not exceed [`RESERVED_FDS`].
-pub(crate) fn check_limit() -> Result<(), DescriptorLimitTooLow> {
-    match descriptor_limit() {
-        limit @ ..=RESERVED_FDS => Err(DescriptorLimitTooLow(limit)),
-        _ => Ok(()),
-    }
-}
 
 /// Starts a thread that warns while at least 80% of the file descriptors are in use.
 ///

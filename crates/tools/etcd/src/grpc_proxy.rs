@@ -13,6 +13,7 @@ use mainstay_cli::etcd::GrpcProxyArgs;
 use mainstay_client::ClientOptions;
 use mainstay_config::{InvalidConfig, select_tls12_suites};
 use mainstay_connections::Http2Keepalive;
+use mainstay_embed::binaries::{YEAR, find_or_generate_certificate, log_notices};
 use mainstay_env_os::StopSignals;
 use mainstay_grpc_proxy::{
     GrpcProxy, GrpcProxyListener, GrpcProxySettings, ProxyConnectionSettings, ProxyRegistrySettings,
@@ -22,7 +23,6 @@ use mainstay_tls::{ServerTls, TlsReloadThread, TlsSettings, TlsVersion};
 use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;
 
-use crate::auto_tls::{YEAR, find_or_generate_certificate};
 use crate::gateway::{args_to_strings, discover_endpoints, listen};
 use crate::run::exit_with_signal;
 use crate::{descriptors, print_output, startup_log};
@@ -159,7 +159,7 @@ fn parse_cipher_suites(args: &GrpcProxyArgs) -> Result<Option<Vec<String>>, Inva
     let names = non_empty_items(&args.listen_cipher_suites);
     let mut notices = Vec::new();
     let suites = select_tls12_suites(flag, &names, &mut notices)?;
-    startup_log::log_notices(&notices);
+    log_notices(&notices);
     Ok((!names.is_empty()).then_some(suites))
 }
 

@@ -1,44 +1,33 @@
 //! The `etcd` binary: loads the configuration, initializes logging, and runs a member, a gateway
 //! or a gRPC proxy.
 //!
-//! This crate connects the server crates to the operating system and to each other. It must not
-//! contain consensus, storage or request logic, because the simulator does not run it. Start
-//! reading at [`run::run`], which shows the order of startup and shutdown.
+//! `mainstay-embed` assembles the member. This crate adds only what belongs to the process: the
+//! allocator, the logger, signals and exit codes. Start reading at [`run::run`].
 
-mod archive;
-mod audit;
-mod auto_tls;
 mod descriptors;
 #[cfg(feature = "failpoints")]
 mod failpoints;
 mod gateway;
 mod grpc_proxy;
-mod insight;
 mod memory;
-mod options;
-mod preflight;
 mod run;
 mod startup_log;
-mod tokens;
-mod traces;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
-use std::net::{IpAddr, UdpSocket};
 use std::process::ExitCode;
 
 use mainstay_cli::args::{self, ParseArgsError};
 use mainstay_cli::etcd::{EtcdCommand, GatewayCommand, GrpcProxyCommand};
-use mainstay_config::{
-    Config, ConfigOutcome, ConfigSources, LogFormat, escape_os_str, greeting, load, unescape_path,
-};
+use mainstay_config::{Config, ConfigOutcome, LogFormat, escape_os_str, greeting};
+use mainstay_embed::binaries::{load_config, log_notices};
 
 #[global_allocator]
 static ALLOCATOR: mainstay_allocator::MiMalloc = mainstay_allocator::MiMalloc;
 
 fn main() -> ExitCode {
     mainstay_env_os::exit_on_panic();
-    disable_huge_pages();
+    memory::disable_huge_pages();
     mainstay_env_os::prepare_process();
 
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -50,14 +39,8 @@ fn main() -> ExitCode {
     let env: Vec<(String, String)> = std::env::vars_os()
         .map(|(name, value)| (escape_os_str(&name), escape_os_str(&value)))
         .collect();
-    let load_result = load(&ConfigSources {
-        args: &args,
-        env: &env,
-        read_file: &|path| std::fs::read_to_string(unescape_path(path)),
-        default_host: &default_host,
-    });
 
-    match load_result {
+    match load_config(&args, &env) {
         ConfigOutcome::Print { code, stdout, stderr } => print_output(code, &stdout, &stderr),
         ConfigOutcome::Refused { error, notices } => {
             // Without a valid configuration there are no log settings, so log JSON to stderr.
@@ -65,7 +48,7 @@ fn main() -> ExitCode {
             {
                 return print_output(1, "", &format!("etcd: {error}\n"));
             }
-            startup_log::log_notices(&notices);
+            log_notices(&notices);
             startup_log::log_arguments(&args);
             tracing::warn!(error = %error, "failed to verify flags");
             ExitCode::FAILURE
@@ -86,16 +69,6 @@ fn run_subcommand(raw_args: &[OsString]) -> ExitCode {
             print_output(1, "", &format!("Error: {error}\n{}", error.usage))
         }
     }
-}
-
-/// Disables transparent huge pages, which the allocator requests wherever the system allows them.
-///
-/// Huge pages cost both latency and memory. The first access to one waits until the kernel has
-/// zeroed 2 MiB, which takes 3 ms on a virtual machine whose host allocates memory on demand.
-/// In addition, a third of the memory in huge pages is never used.
-fn disable_huge_pages() {
-    // A kernel without huge pages returns an error, which is harmless.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Initializes logging, and runs the member until it stops.
@@ -121,10 +94,12 @@ fn run_member(
         return print_output(1, "", &format!("etcd: failure points: {error}\n"));
     }
 
-    startup_log::log_startup(&config, args, notices);
+    log_notices(notices);
+    startup_log::log_arguments(args);
 
-    let print_greeting = |config: &Config, is_new_member: bool| {
-        if should_print_greeting {
+    let greeting_config = should_print_greeting.then(|| config.clone());
+    let print_greeting = move |is_new_member: bool| {
+        if let Some(config) = &greeting_config {
             print_output(0, "", &greeting(config, is_new_member));
         }
     };
@@ -142,14 +117,6 @@ fn print_output(code: u8, stdout: &str, stderr: &str) -> ExitCode {
     let _ = io::stderr().write_all(stderr.as_bytes());
     let _ = io::stdout().write_all(stdout.as_bytes());
     ExitCode::from(code)
-}
-
-/// Returns the local address of the default route. Connecting a UDP socket sends nothing; the
-/// remote address is reserved for documentation (RFC 5737).
-fn default_host() -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect("192.0.2.1:9").ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 #[cfg(test)]

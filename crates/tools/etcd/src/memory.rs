@@ -1,94 +1,57 @@
-//! Determines the memory limit, and charges the key index to the memory budget.
+//! The memory settings that apply to the whole process.
 
+use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 
-use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget};
-use mainstay_limits::{ClientLimits, LimitOverrides};
-use mainstay_member_runtime::MemberHandle;
+use anyhow::{anyhow, bail};
+use mainstay_limits::LimitOverrides;
+use mainstay_limits::memory::MemoryBudget;
 
-/// How often the memory usage of the key index is updated.
-const INDEX_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The unit suffixes of `GOMEMLIMIT` (see Go's `runtime` package), with their powers of two.
-const GOMEMLIMIT_UNITS: [(&str, u32); 6] =
-    [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0), ("", 0)];
-
-/// Creates the limits and the memory budget of a member or proxy. The memory limit defaults to that
-/// of the process. `GOMEMLIMIT` is honored as well, because existing etcd manifests set it.
+/// Creates the memory budget of the member or proxy, and adapts the allocator to it.
 pub(crate) fn create_budget(overrides: &LimitOverrides) -> Arc<MemoryBudget> {
-    let go_limit = std::env::var("GOMEMLIMIT").ok().and_then(|value| limit_from_gomemlimit(&value));
-    let process_limit = mainstay_env_os::memory_limit().into_iter().chain(go_limit).min();
-    let budget = MemoryBudget::new(ClientLimits::new(overrides, process_limit));
-
-    tracing::info!("memory-limit-bytes" = budget.limit(), "set the memory budget");
+    let budget = mainstay_embed::binaries::create_budget(overrides);
     mainstay_allocator::scale_purge_interval(budget.limit() as u64);
-    Arc::new(budget)
+    budget
 }
 
-/// Charges the key index, leases and auth data to the budget, and warns as they grow beyond half
-/// of it. Never returns.
-pub(crate) async fn track_index_memory(member: MemberHandle, budget: Arc<MemoryBudget>) {
-    let mut memory_reservation =
-        ClientBudget::new(&budget, "").force_reserve(MemoryAccount::Index, 0);
-    let mut last_measured_change_count = 0;
-    let mut index_bytes = 0;
-    let mut warning_threshold = budget.shared_bytes() / 2;
-
-    loop {
-        let key_index = member.view().key_index().clone();
-        // Measure the index again only if its change count has moved by more than 1/64.
-        if key_index.change_count().abs_diff(last_measured_change_count)
-            > last_measured_change_count / 64
-        {
-            last_measured_change_count = key_index.change_count();
-            index_bytes = key_index.memory_bytes();
-        }
-        drop(key_index);
-
-        let total_bytes =
-            index_bytes + member.lease_table().memory_bytes() + member.auth().memory_bytes();
-        memory_reservation.resize(total_bytes);
-        if total_bytes > warning_threshold {
-            warning_threshold = total_bytes + budget.shared_bytes() / 8;
-            tracing::warn!(
-                "index-bytes" = total_bytes,
-                "budget-bytes" = budget.shared_bytes(),
-                "the key index and the leases use more than half of the memory budget; compact, \
-                 delete keys, or raise the memory limit"
-            );
-        }
-
-        tokio::time::sleep(INDEX_POLL_INTERVAL).await;
-    }
+/// Disables transparent huge pages, which the allocator requests wherever the system allows them.
+///
+/// Huge pages cost both latency and memory. The first access to one waits until the kernel has
+/// zeroed 2 MiB, which takes 3 ms on a virtual machine whose host allocates memory on demand.
+/// In addition, a third of the memory in huge pages is never used.
+pub(crate) fn disable_huge_pages() {
+    // A kernel without huge pages returns an error, which is harmless.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Converts a `GOMEMLIMIT` value to a limit of at least 128 MiB. A small value only makes upstream
-/// collect garbage more often, so it must not cause this member to reject ordinary calls.
-fn limit_from_gomemlimit(value: &str) -> Option<u64> {
-    parse_gomemlimit(value).map(|bytes| bytes.max(128 << 20))
-}
+/// Locks the process's memory (`--memory-mlock`), so that no page is ever swapped out.
+///
+/// # Errors
+///
+/// Fails if `mlockall` fails or the amount of locked memory is limited, because every allocation
+/// would fail once the member reached that limit.
+pub(crate) fn lock_memory() -> anyhow::Result<()> {
+    use rustix::mm::MlockAllFlags;
 
-/// Parses a `GOMEMLIMIT` value into bytes. Returns `None` for `off` and for malformed values.
-fn parse_gomemlimit(value: &str) -> Option<u64> {
-    let (number, shift) = GOMEMLIMIT_UNITS
-        .iter()
-        .find_map(|(unit, shift)| Some((value.strip_suffix(unit)?, shift)))?;
-    number.parse::<u64>().ok()?.checked_mul(1 << shift)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn gomemlimit_parser_rejects_decimal_units() {
-        let limits = ["512MiB", "2GiB", "7B", "1000", "off", "1MB", ""].map(parse_gomemlimit);
-        assert_eq!(limits, [Some(512 << 20), Some(2 << 30), Some(7), Some(1000), None, None, None]);
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
+    if limit.is_some() && !has_ipc_lock_capability() {
+        bail!(
+            "--memory-mlock needs an unlimited RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK= \
+                    of systemd) or the capability IPC_LOCK"
+        );
     }
 
-    #[test]
-    fn gomemlimit_below_128_mib_is_raised_to_128_mib() {
-        assert_eq!(["0", "1GiB"].map(limit_from_gomemlimit), [Some(128 << 20), Some(1 << 30)]);
-    }
+    // `ONFAULT` locks pages on first use, because the allocator reserves more than it needs.
+    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
+    rustix::mm::mlockall(flags).map_err(|error| anyhow!("--memory-mlock: {error}"))
+}
+
+/// Returns whether the process has `CAP_IPC_LOCK`, which exempts it from `RLIMIT_MEMLOCK`.
+fn has_ipc_lock_capability() -> bool {
+    const IPC_LOCK: u64 = 1 << 14;
+
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask_hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let capabilities = mask_hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    capabilities.is_some_and(|mask| mask & IPC_LOCK != 0)
 }

@@ -29,7 +29,7 @@ fn lock_memory_locks_pages_or_reports_missing_capability() {
         let is_locked = || !read_status().contains("VmLck:\t       0 kB");
         assert!(!is_locked());
 
-        match super::preflight::lock_memory() {
+        match super::memory::lock_memory() {
             Ok(()) => assert!(is_locked()),
             Err(error) => assert!(error.to_string().contains("IPC_LOCK"), "{error}"),
         }

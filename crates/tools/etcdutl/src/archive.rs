@@ -18,12 +18,12 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use mainstay_archive::{
     Timeline, VerificationScope, choose_unused_revision, format_time, is_timeline_superseded,
 };
+use mainstay_archive_store::standby;
 use mainstay_cli::archive::{
     ArchiveCommand, ArchiveExportArgs, ArchiveGetArgs, ArchivePromoteArgs, ArchivePruneArgs,
     ArchiveVerifyArgs,
 };
 use mainstay_cli::json::{JsonObjectBuilder, message_fields};
-use mainstay_cli::standby;
 use mainstay_env::Clock as _;
 use mainstay_kube_objects::printable_text;
 use mainstay_proto::etcdserverpb as pb;

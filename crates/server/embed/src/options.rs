@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use mainstay_bootstrap::{InitialCluster, tls_settings};
 use mainstay_client_api::{FeatureGateStatus, HttpAccessPolicy, ServerConfig};
-use mainstay_config::{AutoCompactionConfig, Config, FeatureGate, Url};
+use mainstay_config::{AutoCompactionConfig, Config, FeatureGate, LogRotation, Url};
 use mainstay_connections::Http2Keepalive;
 use mainstay_events::EventSink;
 use mainstay_limits::memory::MemoryBudget;
-use mainstay_logging::json_strings;
+use mainstay_logging::{RotationPolicy, json_strings};
 use mainstay_member_runtime::{Bootstrap, RuntimeOptions};
 use mainstay_membership::Member;
 use mainstay_tls::TlsExpiryTracker;
@@ -216,4 +216,15 @@ fn select_local_addr(config: &Config) -> Option<IpAddr> {
         ),
     }
     local_addr
+}
+
+/// Converts the log rotation configuration to `mainstay-logging` settings.
+pub fn rotation_settings(rotation: LogRotation) -> RotationPolicy {
+    RotationPolicy {
+        bytes_max: rotation.bytes_max,
+        backups_max: rotation.backups_max as usize,
+        days_max: rotation.days_max,
+        compress: rotation.compress,
+        local_time: rotation.local_time,
+    }
 }

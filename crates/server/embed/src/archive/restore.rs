@@ -10,7 +10,7 @@ use mainstay_archive::{
     ARCHIVE_SILENCE_MAX, Archive, ArchiveError, ArchiveReplay, ReplayError, ReplayProgress,
     ReplayTarget, Timeline, choose_newest_timeline, choose_unused_revision, format_time,
 };
-use mainstay_cli::standby::STANDBY_DIR_NAME;
+use mainstay_archive_store::standby::STANDBY_DIR_NAME;
 use mainstay_config::{ArchiveRestoreMode, ClusterState, Config};
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
@@ -203,7 +203,7 @@ pub(super) fn remove_replay_files(config: &Config) {
         "db",
         "db.new",
         TOKEN_SUFFIX_FILE,
-        mainstay_cli::standby::SOCKET_FILE_NAME,
+        mainstay_archive_store::standby::SOCKET_FILE_NAME,
     ] {
         // Errors are harmless: the files usually do not exist, and only waste space if they do.
         let _ = std::fs::remove_file(config.data_dir.join(STANDBY_DIR_NAME).join(name));

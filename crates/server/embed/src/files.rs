@@ -19,12 +19,12 @@ use mainstay_grpc::method::METHODS;
 use mainstay_tls::ServerTls;
 
 /// Returns the directory of the self-signed certificate for `side`, which is `client` or `peer`.
-pub fn auto_tls_dir(config: &Config, side: &str) -> PathBuf {
+pub(crate) fn auto_tls_dir(config: &Config, side: &str) -> PathBuf {
     config.data_dir.join("fixtures").join(side)
 }
 
 /// Returns the paths of the self-signed certificate and its key in `dir`.
-pub fn auto_tls_paths(dir: &Path) -> (PathBuf, PathBuf) {
+pub(crate) fn auto_tls_paths(dir: &Path) -> (PathBuf, PathBuf) {
     (dir.join("cert.pem"), dir.join("key.pem"))
 }
 
@@ -32,7 +32,7 @@ pub fn auto_tls_paths(dir: &Path) -> (PathBuf, PathBuf) {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is not a valid policy.
-pub fn load_audit_policy(path: &Path) -> anyhow::Result<AuditPolicy> {
+pub(crate) fn load_audit_policy(path: &Path) -> anyhow::Result<AuditPolicy> {
     let flag_error = |reason: String| anyhow!("--audit-policy-file {}: {reason}", path.display());
     let yaml = std::fs::read_to_string(path).map_err(|error| flag_error(error.to_string()))?;
     let call_names: Vec<&str> =
@@ -44,7 +44,7 @@ pub fn load_audit_policy(path: &Path) -> anyhow::Result<AuditPolicy> {
 ///
 /// # Errors
 /// Fails if the flag's value is invalid.
-pub fn parse_auth_token_flag(
+pub(crate) fn parse_auth_token_flag(
     config: &Config,
 ) -> Result<(TokenKind, Vec<String>), TokenOptionError> {
     TokenKind::parse(&config.auth.token, |text| number::parse_duration(text).ok())

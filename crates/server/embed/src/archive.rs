@@ -1,4 +1,4 @@
-//! Integrates the archive into the process lifecycle: restoring from it before the member boots,
+//! Integrates the archive into a member's lifecycle: restoring from it before the member boots,
 //! writing it while the member serves, and flushing it at shutdown.
 //!
 //! The archive is a continuous backup. It consists of *timelines*, each of which is one unbroken
@@ -12,7 +12,6 @@ mod standby;
 mod threads;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -23,9 +22,11 @@ use mainstay_encryption::EncryptionKeys;
 use mainstay_env::{Clock, Disk};
 use mainstay_env_os::OsDisk;
 use mainstay_member_runtime::{MemberHandle, RuntimeOptions};
-use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::runtime::Runtime;
 
+use crate::error::StartError;
+use crate::lifecycle::PhaseObserver;
+use crate::preflight::has_wal;
 use threads::ArchiveThreads;
 
 /// How long a new member waits for its first base snapshot before it accepts clients.
@@ -37,7 +38,7 @@ pub(crate) struct ArchiveService {
     config: ArchiveConfig,
     /// The member's clock.
     clock: Arc<dyn Clock>,
-    /// Whether this process created the member with `--archive-restore`.
+    /// Whether this startup created the member with `--archive-restore`.
     is_restored: bool,
     threads: Option<ArchiveThreads>,
 }
@@ -78,14 +79,14 @@ impl ArchiveService {
         &self,
         config: &Config,
         options: &RuntimeOptions,
-    ) -> anyhow::Result<bool> {
+    ) -> Result<bool, StartError> {
         if !self.config.follow && self.config.restore.is_none() {
             return Ok(false);
         }
 
         // A WAL normally means that the member exists. The exception is an interrupted restore,
         // which can leave a WAL in `--wal-dir` without its database.
-        if mainstay_wal::exists(&OsDisk, &options.wal_path())? && !restore::is_interrupted(config) {
+        if has_wal(options)? && !restore::is_interrupted(config) {
             // Keep the replay's files if the database is missing: they may be the only copy left.
             if options.db_path().exists() {
                 restore::remove_replay_files(config);
@@ -96,7 +97,7 @@ impl ArchiveService {
         // A database without a WAL may hold newer data than the archive, so do not replace it.
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
         mainstay_member_runtime::ensure_no_data_without_log(&disk, options)?;
-        restore::check_flags(config)?;
+        restore::check_flags(config).map_err(|error| StartError::Config(error.to_string()))?;
         Ok(true)
     }
 
@@ -106,20 +107,8 @@ impl ArchiveService {
         &mut self,
         config: &Config,
         runtime: &Runtime,
+        on_phase: &PhaseObserver,
     ) -> anyhow::Result<()> {
-        // PID 1 of a container ignores signals without a handler, so exit explicitly.
-        let is_pid_1 = std::process::id() == 1;
-        let exit_on_signal = Arc::new(AtomicBool::new(is_pid_1));
-        if is_pid_1 {
-            for signal in [SIGINT, SIGTERM] {
-                signal_hook::flag::register_conditional_shutdown(
-                    signal,
-                    0,
-                    Arc::clone(&exit_on_signal),
-                )?;
-            }
-        }
-
         match self.config.restore {
             Some(mode) if !self.config.follow => {
                 restore::restore_latest(&self.archive, config, mode, self.config.interval)?;
@@ -130,10 +119,9 @@ impl ArchiveService {
                 config,
                 self.config.interval,
                 Arc::clone(&self.clock),
+                Arc::clone(on_phase),
             ))?,
         }
-
-        exit_on_signal.store(false, Ordering::Relaxed);
         Ok(())
     }
 

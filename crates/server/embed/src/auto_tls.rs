@@ -8,15 +8,16 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_config::{Config, TlsFiles, Url};
-use mainstay_etcd::{auto_tls_dir, auto_tls_paths};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P521_SHA512,
 };
 use tracing::{info, warn};
 
+use crate::files::{auto_tls_dir, auto_tls_paths};
+
 /// Length of a year in `--self-signed-cert-validity`.
-pub(crate) const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+pub const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Generates any missing auto TLS certificates, and stores their paths in `config`.
 ///
@@ -56,7 +57,7 @@ fn ensure_certificate(
 /// # Errors
 ///
 /// Fails if the certificate cannot be generated or written.
-pub(crate) fn find_or_generate_certificate(
+pub fn find_or_generate_certificate(
     dir: &Path,
     hosts: Vec<String>,
     validity: Duration,

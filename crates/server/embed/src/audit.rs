@@ -6,7 +6,8 @@ use anyhow::anyhow;
 use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
 use mainstay_config::AuditConfig;
 
-use crate::startup_log;
+use crate::files::load_audit_policy;
+use crate::options::rotation_settings;
 
 /// Starts the audit log if one is configured. The policy is read only once, so changing it
 /// requires a restart, which is visible in the log.
@@ -18,9 +19,9 @@ pub(crate) fn start(config: Option<&AuditConfig>) -> anyhow::Result<Option<Audit
 
     let policy = match &config.policy {
         None => AuditPolicy::default(),
-        Some(path) => mainstay_etcd::load_audit_policy(path)?,
+        Some(path) => load_audit_policy(path)?,
     };
-    let rotation = config.rotation.map(startup_log::rotation_settings);
+    let rotation = config.rotation.map(rotation_settings);
     let settings = AuditLogSettings { path: config.path.clone(), rotation, policy };
 
     let audit_log =
@@ -30,8 +31,6 @@ pub(crate) fn start(config: Option<&AuditConfig>) -> anyhow::Result<Option<Audit
 }
 
 /// Waits up to `timeout` for all queued records to be written. Any that remain are lost.
-pub(crate) async fn finish(audit_log: Option<AuditLog>, timeout: Duration) {
-    if let Some(audit_log) = audit_log {
-        let _ = tokio::time::timeout(timeout, audit_log.flush()).await;
-    }
+pub(crate) async fn finish(audit_log: AuditLog, timeout: Duration) {
+    let _ = tokio::time::timeout(timeout, audit_log.flush()).await;
 }

@@ -6,59 +6,25 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{anyhow, bail};
+use anyhow::anyhow;
 use mainstay_bootstrap::BootstrapOutcome;
 use mainstay_config::Config;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
 use mainstay_member_runtime::RuntimeOptions;
 use mainstay_types::DataDir;
+use mainstay_types::limits::RESERVED_FDS;
 use mainstay_wal::WalError;
 use tracing::{info, warn};
 
-use crate::descriptors;
+use crate::error::StartError;
 
-/// Checks and monitors the open file limit, and locks memory if `--memory-mlock` is set.
-///
-/// # Errors
-///
-/// Fails if the limit is too low to run a member, or memory cannot be locked.
-pub(crate) fn prepare_process_resources(config: &Config) -> anyhow::Result<()> {
-    descriptors::check_limit()?;
-    descriptors::start_monitor()?;
-    if config.system.memory_mlock { lock_memory() } else { Ok(()) }
-}
-
-/// Locks the process's memory (`--memory-mlock`), so that no page is ever swapped out.
-///
-/// # Errors
-///
-/// Fails if `mlockall` fails or the amount of locked memory is limited, because every allocation
-/// would fail once the member reached that limit.
-pub(crate) fn lock_memory() -> anyhow::Result<()> {
-    use rustix::mm::MlockAllFlags;
-
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
-    if limit.is_some() && !has_ipc_lock_capability() {
-        bail!(
-            "--memory-mlock needs an unlimited RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK= \
-                    of systemd) or the capability IPC_LOCK"
-        );
+/// Checks that the open file limit leaves some descriptors for client connections.
+pub(crate) fn check_descriptor_limit() -> Result<(), StartError> {
+    match mainstay_env_os::descriptor_limit() {
+        limit @ ..=RESERVED_FDS => Err(StartError::DescriptorLimit(limit)),
+        _ => Ok(()),
     }
-
-    // `ONFAULT` locks pages on first use, because the allocator reserves more than it needs.
-    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    rustix::mm::mlockall(flags).map_err(|error| anyhow!("--memory-mlock: {error}"))
-}
-
-/// Returns whether the process has `CAP_IPC_LOCK`, which exempts it from `RLIMIT_MEMLOCK`.
-fn has_ipc_lock_capability() -> bool {
-    const IPC_LOCK: u64 = 1 << 14;
-
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask_hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let capabilities = mask_hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
-    capabilities.is_some_and(|mask| mask & IPC_LOCK != 0)
 }
 
 /// Logs the type of the data directory and warns about unexpected files, as upstream does.
@@ -83,7 +49,7 @@ pub(crate) fn check_data_dir(dir: &Path) -> anyhow::Result<()> {
         match name.to_str() {
             Some(DataDir::MEMBER) => has_member_dir = true,
             Some(DataDir::PROXY) => has_proxy_dir = true,
-            Some(mainstay_cli::standby::STANDBY_DIR_NAME) => {}
+            Some(mainstay_archive_store::standby::STANDBY_DIR_NAME) => {}
             _ => warn!(
                 filename = %name.to_string_lossy(),
                 "data-dir" = %display_path,
@@ -230,8 +196,8 @@ fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalE
 pub(crate) fn bootstrap(
     config: &Config,
     options: &RuntimeOptions,
-) -> anyhow::Result<Option<BootstrapOutcome>> {
-    if mainstay_wal::exists(&OsDisk, &options.wal_path())? {
+) -> Result<Option<BootstrapOutcome>, StartError> {
+    if has_wal(options)? {
         if !config.discovery.endpoints.is_empty() || !config.discovery_url.is_empty() {
             warn!(
                 "wal-dir" = %options.wal_path().display(),
@@ -245,5 +211,12 @@ pub(crate) fn bootstrap(
     // never be treated as new.
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     mainstay_member_runtime::ensure_no_data_without_log(&disk, options)?;
-    Ok(Some(mainstay_bootstrap::bootstrap(config)?))
+    mainstay_bootstrap::bootstrap(config)
+        .map(Some)
+        .map_err(|error| StartError::Bootstrap(error.into()))
+}
+
+pub(crate) fn has_wal(options: &RuntimeOptions) -> Result<bool, StartError> {
+    mainstay_wal::exists(&OsDisk, &options.wal_path())
+        .map_err(|error| StartError::DataDir(error.into()))
 }

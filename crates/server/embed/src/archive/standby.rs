@@ -17,7 +17,7 @@ use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use mainstay_archive::{ARCHIVE_SILENCE_MAX, Archive, Standby};
-use mainstay_cli::standby::{
+use mainstay_archive_store::standby::{
     FORCE_PROMOTE_REQUEST, SOCKET_FILE_NAME, SUCCESS_PREFIX, short_socket_path,
 };
 use mainstay_config::Config;
@@ -29,6 +29,7 @@ use tokio::net::TcpListener;
 
 use super::failures::FailureReporter;
 use super::restore;
+use crate::lifecycle::{PhaseObserver, StartupPhase};
 
 /// Extra time, on top of `--archive-interval`, for a stopped cluster's last objects to arrive.
 const FINAL_UPLOAD_GRACE: Duration = Duration::from_secs(4);
@@ -58,6 +59,7 @@ pub(super) async fn run(
     config: &Config,
     archive_interval: Duration,
     clock: Arc<dyn Clock>,
+    on_phase: PhaseObserver,
 ) -> anyhow::Result<()> {
     let stats = Arc::<StandbyStats>::default();
     let mut listeners = tokio::task::JoinSet::new();
@@ -67,7 +69,7 @@ pub(super) async fn run(
             let listener = TcpListener::bind((host, url.port()))
                 .await
                 .with_context(|| url.as_str().to_owned())?;
-            listeners.spawn(serve_metrics(listener, Arc::clone(&stats)));
+            listeners.spawn(threads::report_panic(serve_metrics(listener, Arc::clone(&stats))));
         } else {
             tracing::warn!(url = url.as_str(), "a standby serves metrics only over plain HTTP");
         }
@@ -75,7 +77,7 @@ pub(super) async fn run(
 
     let config = config.clone();
     let result = threads::spawn_blocking(move || {
-        follow_until_promoted(archive, &config, archive_interval, &clock, &stats)
+        follow_until_promoted(archive, &config, archive_interval, &clock, &stats, &on_phase)
     })
     .await?;
     listeners.shutdown().await;
@@ -88,6 +90,7 @@ fn follow_until_promoted(
     archive_interval: Duration,
     clock: &Arc<dyn Clock>,
     stats: &StandbyStats,
+    on_phase: &PhaseObserver,
 ) -> anyhow::Result<()> {
     let work_dir = restore::create_work_dir(config)?;
     let directory = File::open(&work_dir)?;
@@ -105,8 +108,7 @@ fn follow_until_promoted(
 
     let mut standby = Standby::new(archive, Arc::new(OsDisk), Arc::clone(clock), &work_dir);
     tracing::info!("following the archive as a standby");
-    // The readiness notification has an effect only under systemd.
-    mainstay_logging::notify_ready();
+    on_phase(StartupPhase::Standby);
 
     let mut failure_reporter = FailureReporter::new("failed to follow the archive");
     let mut pending_request = None;

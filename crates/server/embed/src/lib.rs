@@ -1,0 +1,56 @@
+//! Runs an etcd member inside a Rust program, like upstream's `embed` package.
+//!
+//! ```
+//! use mainstay_embed::{Etcd, EtcdConfig};
+//!
+//! # let data_dir = mainstay_testing::TestDirectory::new("embed-doc");
+//! # let data_dir = data_dir.path();
+//! let etcd = Etcd::start(EtcdConfig::local(data_dir)?)?;
+//! etcd.ready_blocking(std::time::Duration::from_secs(60))?;
+//! println!("any etcd client can connect to {}", etcd.client_urls()[0]);
+//! etcd.shutdown_blocking()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! A member runs on its own threads, so it works inside and outside an async runtime, and several
+//! members can share a process. Signals, the allocator, the panic hook and the `tracing` subscriber
+//! belong to the program that embeds it, the *host*. `docs/embedding.md` is the guide.
+//!
+//! This crate connects the server crates to the operating system and to each other, for the `etcd`
+//! binary too. It must not contain consensus, storage or request logic, because the simulator does
+//! not run it. Start reading at [`Etcd`]. `member.rs` has the order of startup and shutdown.
+
+mod archive;
+mod audit;
+mod auto_tls;
+mod config;
+mod error;
+mod etcd;
+mod files;
+mod insight;
+mod lifecycle;
+mod member;
+mod memory;
+mod options;
+mod ports;
+mod preflight;
+mod startup_log;
+mod tokens;
+mod traces;
+
+pub use config::EtcdConfig;
+pub use error::{NotReadyError, ShutdownError, StartError};
+pub use etcd::Etcd;
+pub use mainstay_member_runtime::{BootError, StopReason};
+
+/// What Mainstay's own binaries need in addition to [`Etcd`]. These items may change at any time.
+pub mod binaries {
+    pub use crate::auto_tls::{YEAR, find_or_generate_certificate};
+    pub use crate::config::load_config;
+    pub use crate::etcd::{shutdown_before_exit, start_with_observer};
+    pub use crate::files::{PathResolver, StartupCheckError, check_files};
+    pub use crate::lifecycle::StartupPhase;
+    pub use crate::memory::create_budget;
+    pub use crate::options::rotation_settings;
+    pub use crate::startup_log::log_notices;
+}

@@ -1,0 +1,37 @@
+//! The programs in `examples/`, which form a Cargo project outside the workspace.
+
+use std::path::Path;
+use std::process::Command;
+
+use mainstay_testing::{TestDirectory, find_tool};
+
+#[test]
+fn readme_shows_single_member_example() {
+    let example = include_str!("../../../../../examples/single_member.rs");
+    let (_module_comment, code) = example.split_once("\n\n").unwrap();
+    assert!(include_str!("../../../../../README.md").contains(code));
+}
+
+#[test]
+#[ignore = "soak: builds Mainstay and etcd-client as dependencies of another project"]
+fn examples_print_value_through_published_client() {
+    if find_tool("protoc").is_none() {
+        return;
+    }
+
+    // Outside the repository, its Cargo configuration does not apply.
+    let dir = TestDirectory::new("embed-examples");
+    for example in ["single_member", "three_members"] {
+        let output = Command::new(env!("CARGO"))
+            .args(["run", "--quiet", "--example", example, "--manifest-path"])
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../examples/Cargo.toml"))
+            .current_dir(dir.path())
+            .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).join("examples"))
+            .env("CARGO_PROFILE_DEV_DEBUG", "false")
+            .output()
+            .unwrap();
+
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "hello\n");
+    }
+}

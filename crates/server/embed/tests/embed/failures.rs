@@ -1,0 +1,126 @@
+//! A member that fails stops by itself, tells its host why, and leaves other members running.
+
+use std::io;
+use std::sync::Once;
+
+use mainstay_embed::{Etcd, ShutdownError, StartError, StopReason};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::{TestDirectory, until_some};
+
+use crate::support::{
+    call, config, has_key, list_members, new_runtime, put, start, start_cluster, try_put,
+};
+
+/// Member names, each with the log message at which that member panics.
+const PANICS: [(&str, &str); 4] = [
+    ("panics-in-startup", "now serving peer/client/metrics"),
+    ("panics-in-shutdown", "closing etcd server"),
+    ("panics-in-task", "finished defragment"),
+    ("panics-in-thread", "storing new hash"),
+];
+
+/// A log destination that injects [`PANICS`]. Each line contains the span of its member.
+struct PanickingLog;
+
+impl PanickingLog {
+    fn install() {
+        static ONCE: Once = Once::new();
+        ONCE.call_once(|| tracing_subscriber::fmt().with_writer(|| PanickingLog).init());
+    }
+}
+
+impl io::Write for PanickingLog {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let line = String::from_utf8_lossy(bytes);
+        for (name, message) in PANICS {
+            let span = format!("etcd{{name={name:?}}}");
+            assert!(!(line.contains(&span) && line.contains(message)), "injected");
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn panic_in_thread_or_task_stops_only_its_member() {
+    PanickingLog::install();
+    let dir = TestDirectory::new("embed-panic");
+    let bystander = start(config(dir.path(), "bystander", &[]));
+
+    for (name, expected_thread) in
+        [("panics-in-task", "shard-"), ("panics-in-thread", "compact-hash")]
+    {
+        let etcd = start(config(dir.path(), name, &[]));
+        put(&etcd, "key");
+        call(&etcd, async |client| {
+            client.maintenance().defragment(pb::DefragmentRequest {}).await?;
+            client.kv().compact(pb::CompactionRequest { revision: 2, physical: true }).await
+        });
+
+        let reason = until_some("the member stops", || etcd.stop_reason());
+        let StopReason::Panicked(panic) = &reason else { panic!("{reason:?}") };
+        assert!(panic.thread.starts_with(expected_thread), "{panic:?}");
+        assert_eq!(panic.message, "injected");
+        assert!(!try_put(&etcd, "after-panic"));
+        assert_eq!(etcd.shutdown_blocking(), Err(ShutdownError::Failed(reason)));
+
+        let renamed = config(dir.path(), name, &["--name=recovered"]);
+        assert!(has_key(&start(renamed), "key"));
+        put(&bystander, name);
+    }
+    assert_eq!(bystander.shutdown_blocking(), Ok(()));
+}
+
+#[test]
+fn panic_during_startup_or_shutdown_releases_data_directory() {
+    PanickingLog::install();
+    let dir = TestDirectory::new("embed-control-panic");
+
+    let result = Etcd::start(config(dir.path(), "a", &["--name=panics-in-startup"]));
+    assert!(matches!(result, Err(StartError::Panicked(_))), "{result:?}");
+
+    let result = start(config(dir.path(), "a", &["--name=panics-in-shutdown"])).shutdown_blocking();
+    assert!(matches!(result, Err(ShutdownError::Failed(StopReason::Panicked(_)))), "{result:?}");
+
+    put(&start(config(dir.path(), "a", &[])), "key");
+}
+
+#[test]
+fn fatal_disk_error_is_reported_to_host() {
+    let dir = TestDirectory::new("embed-fatal");
+    let etcd = start(config(dir.path(), "a", &["--snapshot-count=20"]));
+
+    std::fs::rename(dir.path().join("a/member/snap"), dir.path().join("moved")).unwrap();
+    let reason = until_some("saving a snapshot fails", || {
+        try_put(&etcd, "key");
+        etcd.stop_reason()
+    });
+
+    assert!(matches!(&reason, StopReason::Failed(message) if message.contains("snap")), "{reason}");
+    assert_eq!(new_runtime().block_on(etcd.stopped()), reason);
+    assert_eq!(new_runtime().block_on(etcd.ready()), Err(reason.clone()));
+    assert_eq!(etcd.shutdown_blocking(), Err(ShutdownError::Failed(reason)));
+}
+
+#[test]
+fn removed_member_stops_without_error() {
+    let dir = TestDirectory::new("embed-removed");
+    let args = ["--strict-reconfig-check=false"];
+    let mut members = start_cluster(["a", "b", "c"].map(|name| config(dir.path(), name, &args)));
+    let removed_member = members.remove(0);
+    let id = list_members(&members[0]).iter().find(|member| member.name == "a").unwrap().id;
+
+    let reason = until_some("the member stops", || {
+        call(&members[0], async |client| {
+            client.cluster().member_remove(pb::MemberRemoveRequest { id }).await
+        });
+        removed_member.stop_reason()
+    });
+
+    assert_eq!(reason, StopReason::Removed);
+    assert_eq!(removed_member.shutdown_blocking(), Ok(()));
+    put(&members[0], "key");
+}

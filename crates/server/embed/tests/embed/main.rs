@@ -1,0 +1,7 @@
+//! Tests of members that run inside the test process.
+
+mod examples;
+mod failures;
+mod leaks;
+mod startup;
+mod support;

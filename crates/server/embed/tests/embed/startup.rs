@@ -1,0 +1,98 @@
+//! Starting a member, and the errors that prevent it.
+
+use std::time::Duration;
+
+use mainstay_embed::{Etcd, EtcdConfig, NotReadyError, StartError};
+use mainstay_testing::{TestDirectory, free_ports, http};
+
+use crate::support::{
+    config, connect, has_key, list_members, new_runtime, put, put_request, start,
+};
+
+#[test]
+fn member_advertises_assigned_ports_and_keeps_data_across_drop() {
+    let dir = TestDirectory::new("embed-ports");
+    for is_restart in [false, true] {
+        let etcd = start(EtcdConfig::local(dir.path()).unwrap());
+        let member = &list_members(&etcd)[0];
+
+        assert_eq!(member.client_ur_ls, etcd.client_urls());
+        assert!(is_restart || member.peer_ur_ls == etcd.peer_urls());
+        assert_eq!(has_key(&etcd, "key"), is_restart);
+        put(&etcd, "key");
+    }
+}
+
+#[test]
+fn member_starts_and_stops_inside_single_threaded_runtime() {
+    let dir = TestDirectory::new("embed-async");
+    let config = config(dir.path(), "a", &[]);
+    let task = async move {
+        let etcd = Etcd::start(config.clone()).unwrap();
+        etcd.ready().await.unwrap();
+        let client = connect(&etcd).await.unwrap();
+        client.kv().put(put_request("key")).await.unwrap();
+        etcd.shutdown().await.unwrap();
+
+        drop(Etcd::start(config.clone()).unwrap());
+        Etcd::start(config).unwrap().shutdown_blocking().unwrap();
+    };
+
+    // Spawning also checks that the futures are `Send`.
+    let runtime = new_runtime();
+    runtime.block_on(runtime.spawn(task)).unwrap();
+}
+
+#[test]
+fn members_in_one_process_have_separate_limits() {
+    let dir = TestDirectory::new("embed-limits");
+    let strict_member = start(config(dir.path(), "strict", &["--limits=header-bytes=8KiB"]));
+    let default_member = start(config(dir.path(), "default-limits", &[]));
+
+    let accepts_long_header = |etcd: &Etcd| {
+        let address = etcd.client_urls()[0].trim_start_matches("http://");
+        let value = "x".repeat(20_000);
+        let response = http::request(address, "GET", "/version", &[("x-long", &value)], b"");
+        response.is_ok_and(|response| response.status == 200)
+    };
+    assert!(!accepts_long_header(&strict_member));
+    assert!(accepts_long_header(&default_member));
+}
+
+#[test]
+fn member_without_quorum_times_out_and_shuts_down() {
+    let dir = TestDirectory::new("embed-no-quorum");
+    let missing_port = free_ports().peer;
+    let cluster =
+        format!("--initial-cluster=a=http://127.0.0.1:0,b=http://127.0.0.1:{missing_port}");
+    let etcd = Etcd::start(config(dir.path(), "a", &[&cluster])).unwrap();
+
+    let timeout = Duration::from_millis(10);
+    assert_eq!(etcd.ready_blocking(timeout), Err(NotReadyError::Timeout(timeout)));
+    assert_eq!(etcd.shutdown_blocking(), Ok(()));
+}
+
+#[test]
+fn invalid_arguments_return_config_error() {
+    for (arg, expected_text) in [
+        ("--no-such-flag", "no-such-flag"),
+        ("--heartbeat-interval=0", "--heartbeat-interval"),
+        ("--config-file=/missing.yaml", "/missing.yaml"),
+        ("--version", "--version"),
+    ] {
+        let result = EtcdConfig::from_args([arg]);
+        let Err(StartError::Config(message)) = result else { panic!("{arg}: {result:?}") };
+        assert!(message.contains(expected_text) && !message.contains("Usage"), "{message}");
+    }
+}
+
+#[test]
+fn start_cluster_rejects_duplicate_names_and_existing_member_with_port_0() {
+    let dir = TestDirectory::new("embed-cluster-errors");
+    let start_members =
+        |names: [&str; 2]| Etcd::start_cluster(names.map(|name| config(dir.path(), name, &[])));
+    assert!(matches!(start_members(["a", "a"]), Err(StartError::Config(_))));
+
+    drop(start_members(["a", "b"]).unwrap());
+    assert!(matches!(start_members(["a", "b"]), Err(StartError::Config(_))));
+}
