@@ -35,6 +35,12 @@ const PREFERRED_WORDING: &[(&str, &str)] = &[
     ("writes a second", "writes per second"),
 ];
 
+/// The directories whose code runs inside a member.
+const MEMBER_DIRS: &[&str] = &["crates/server", "crates/net/connections", "crates/net/tls"];
+/// Ways to start a thread or task whose panic would not stop an embedded member.
+const UNTRACKED_SPAWN_CALLS: &[&str] =
+    &["thread::spawn", "thread::Builder::new().name", "task::spawn", "tokio::spawn"];
+
 const FILE_LINES_MAX: usize = 1000;
 /// A line with this prefix and a reason exempts its file from [`FILE_LINES_MAX`].
 const LONG_FILE_WAIVER: &str = "// tidy: long file:";
@@ -47,6 +53,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     for path in &sources {
         let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
         check_source(path, &text, &mut violations);
+        check_spawn_calls(path, &text, &mut violations);
         check_doctests_enabled(path, &text, &mut violations);
 
         match syn::parse_file(&text) {
@@ -100,6 +107,19 @@ fn has_long_file_waiver(text: &str) -> bool {
     text.lines()
         .filter_map(|line| line.strip_prefix(LONG_FILE_WAIVER))
         .any(|reason| !reason.trim().is_empty())
+}
+
+fn check_spawn_calls(path: &Path, text: &str, violations: &mut Vec<String>) {
+    let name = path.to_string_lossy();
+    let is_test_file = name.contains("tests") || name.ends_with("fakes.rs");
+    if is_test_file || !MEMBER_DIRS.iter().any(|dir| path.starts_with(dir)) {
+        return;
+    }
+
+    let (code, _) = text.split_once("\nmod tests {").unwrap_or((text, ""));
+    for call in UNTRACKED_SPAWN_CALLS.iter().filter(|call| code.contains(**call)) {
+        violations.push(format!("{name}: use `mainstay_env_os::threads` instead of `{call}`"));
+    }
 }
 
 fn check_wording(path: &str, text: &str, violations: &mut Vec<String>) {
@@ -241,6 +261,15 @@ mod tests {
         let mut violations = Vec::new();
         check_source(Path::new("example.rs"), &text, &mut violations);
         violations
+    }
+
+    #[test]
+    fn spawn_check_rejects_untracked_tasks_only_in_member_code() {
+        let mut violations = Vec::new();
+        for path in ["crates/server/peer/src/a.rs", "crates/server/peer/tests/a.rs", "xtask/a.rs"] {
+            check_spawn_calls(Path::new(path), "tokio::task::spawn_local(task)", &mut violations);
+        }
+        assert_eq!(violations.len(), 1, "{violations:?}");
     }
 
     #[test]

@@ -271,7 +271,6 @@ impl Backend {
         let (batch_index, _) = batch.log_position;
         let (applied_index, _) = state.applied_position;
         assert!(batch_index >= applied_index, "entries are applied in order");
-        state.applied_position = batch.log_position;
 
         // An entry without rows counts as one operation, so that the applied index is committed
         // eventually.
@@ -282,6 +281,9 @@ impl Backend {
             state.is_last_chunk_open = true;
         }
         state.mutations.extend(batch.mutations);
+        // This comes last. If an assertion above fails, a concurrent commit must not record the
+        // entry as applied without its rows.
+        state.applied_position = batch.log_position;
         drop(state);
 
         fail_point!("afterWritebackBuf");

@@ -7,6 +7,7 @@ mod clock;
 mod cluster;
 mod damaged_page;
 mod disk_space;
+mod panics;
 mod single_member;
 mod stalls;
 mod stepped;

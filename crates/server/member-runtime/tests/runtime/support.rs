@@ -54,7 +54,7 @@ impl Drop for TempDataDir {
 }
 
 /// Waits until a stopped member has released its file locks. [`MemberRuntime::stop`] does not join
-/// every thread, because in production the process exits right afterwards.
+/// every thread.
 pub(crate) fn wait_for_lock_release(data_dir: &Path) {
     let is_unlocked = |path: PathBuf, kind| match OsDisk.open(&path, OpenMode::ReadWrite) {
         Ok(file) => file.try_lock(kind).expect("file system supports locks"),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread;
 
 use mainstay_env_os::OsClock;
+use mainstay_env_os::threads::catch_panic;
 use mainstay_testing::TIMEOUT;
 use mainstay_types::MemberId;
 use parking_lot::{Condvar, Mutex};
@@ -120,7 +121,7 @@ fn run_with_command_counter(
 
     let mut consensus_loop = ConsensusLoop { raft_lock: Arc::clone(&raft_lock), commands };
     thread::scope(|scope| {
-        scope.spawn(|| part::run(&mut consensus_loop, &OsClock::new(), None));
+        scope.spawn(|| catch_panic(|| part::run(&mut consensus_loop, &OsClock::new(), None)));
         let _stop_guard = StopGuard(&raft_lock);
         test(&raft_lock, &recorder);
     });
@@ -185,4 +186,20 @@ fn consensus_thread_exits_when_another_thread_processes_stop_command() {
         assert!(!wait_result.timed_out(), "the consensus thread was not woken");
     });
     assert!(stats.is_drained);
+}
+
+#[test]
+fn panic_during_turn_keeps_all_threads_from_running_raft_again() {
+    let stats = run_with_command_counter(true, |raft_lock, _| {
+        raft_lock.restrict_to_consensus_thread(false);
+        // Whichever thread processes this command panics, because its index is out of range.
+        queue_command(raft_lock, 99);
+        let _ = catch_panic(|| raft_lock.process_pending_work());
+
+        let _ = raft_lock.try_send(Command::Unreachable(MemberId(0)));
+        let _ = catch_panic(|| raft_lock.process_pending_work());
+    });
+
+    assert_eq!(stats.commands, [0; 4]);
+    assert!(!stats.is_drained);
 }
