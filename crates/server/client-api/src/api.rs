@@ -7,8 +7,8 @@ mod into_status;
 mod stream;
 
 pub(crate) use call::Protocol;
-pub use call::{ClientConn, RpcCall};
+pub(crate) use call::{ClientConn, RpcCall};
 pub(crate) use chunks::{BuildPermits, ChunkSender, ResponseChunks};
 pub(crate) use into_status::IntoStatus;
 pub(crate) use mainstay_limits::memory::bytes_with_owner;
-pub use stream::{RequestMessages, ResponseSink};
+pub(crate) use stream::{RequestMessages, ResponseSink};

@@ -11,7 +11,7 @@
 //! 3. For each operation, the service passes the request and the caller to [`authorize`], which
 //!    returns an [`Authorized`] request.
 //!
-//! The operations of [`MemberApi`] only accept `Authorized` requests. Only this module can create
+//! The operations of [`LocalMember`] only accept `Authorized` requests. Only this module can create
 //! them, and their content cannot be changed afterwards. An `Authorized` request carries the
 //! identity into the log, where every member checks the permission again when it applies the entry.
 //!
@@ -29,7 +29,7 @@
 //! **Streams** are checked again whenever users or roles change; see [`StreamAuth`].
 
 mod auth_changes;
-pub(crate) mod authorized;
+mod authorized;
 pub(crate) mod caller;
 mod stream_auth;
 
@@ -43,12 +43,12 @@ use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use pb::alarm_request::AlarmAction;
 
 use crate::api::{IntoStatus, RpcCall};
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 use authorized::RootOnlyRequest;
 
-pub use authorized::Authorized;
+pub(crate) use authorized::Authorized;
 pub(crate) use caller::Caller;
-pub(crate) use stream_auth::{StreamAuth, wait_for_access_loss};
+pub(crate) use stream_auth::{StreamAuth, WatchAuthorizer, wait_for_access_loss};
 
 /// The permission check for a request type. [`authorize`] only accepts types that implement it.
 pub(crate) trait AccessRule {
@@ -216,10 +216,7 @@ impl_root_only! {
 ///
 /// # Errors
 /// Returns `invalid auth token`, or a timeout if this member does not apply the login in time.
-pub(crate) async fn authenticate<M: MemberApi>(
-    member: &M,
-    call: &RpcCall,
-) -> Result<Caller, Status> {
+pub(crate) async fn authenticate(member: &LocalMember, call: &RpcCall) -> Result<Caller, Status> {
     if call.method.access == AccessLevel::Public {
         return Ok(Caller::anonymous());
     }
@@ -229,7 +226,7 @@ pub(crate) async fn authenticate<M: MemberApi>(
         // issued before the cluster was restored from a snapshot. The call itself may not need a
         // quorum, so wait only briefly, then decide with the users and roles that are known
         // locally.
-        let timeout = member.settings().election_timeout;
+        let timeout = member.election_timeout();
         let _ = Box::pin(tokio::time::timeout(timeout, member.read_barrier())).await;
     }
 
@@ -251,8 +248,8 @@ pub(crate) async fn authenticate<M: MemberApi>(
 ///
 /// # Errors
 /// Fails if the read barrier or [`Caller::refresh`] fails.
-pub(crate) async fn confirm_read<'c, M: MemberApi>(
-    member: &M,
+pub(crate) async fn confirm_read<'c>(
+    member: &LocalMember,
     caller: &'c Caller,
     is_serializable: bool,
 ) -> Result<Cow<'c, Caller>, Status> {
@@ -272,8 +269,8 @@ pub(crate) async fn confirm_read<'c, M: MemberApi>(
 ///
 /// # Errors
 /// Fails for the same reasons as [`authorize`].
-pub(crate) async fn authorize_forwarded<M: MemberApi, T: AccessRule>(
-    member: &M,
+pub(crate) async fn authorize_forwarded<T: AccessRule>(
+    member: &LocalMember,
     token: &str,
     request: T,
 ) -> Result<Authorized<T>, Status> {
@@ -290,8 +287,8 @@ pub(crate) async fn authorize_forwarded<M: MemberApi, T: AccessRule>(
 ///
 /// # Errors
 /// Fails if the caller may not call this method, regardless of the request's content.
-pub(crate) async fn authorize_call<M: MemberApi>(
-    member: &M,
+pub(crate) async fn authorize_call(
+    member: &LocalMember,
     call: &RpcCall,
     caller: &Caller,
 ) -> Result<(), Status> {
@@ -321,8 +318,8 @@ impl AccessRule for AnyRootRequest {
 ///
 /// # Errors
 /// Returns `permission denied` or another etcd auth error, or the error of the read barrier.
-pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
-    member: &M,
+pub(crate) async fn authorize<T: AccessRule>(
+    member: &LocalMember,
     caller: &Caller,
     request: T,
 ) -> Result<Authorized<T>, Status> {
@@ -347,8 +344,8 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
 
 /// Like [`authorize`], but uses only the state that this member has applied. On denial, the
 /// request is returned along with the error.
-pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
-    member: &M,
+pub(crate) fn authorize_now<T: AccessRule>(
+    member: &LocalMember,
     caller: &Caller,
     request: T,
 ) -> Result<Authorized<T>, (Status, T)> {
@@ -389,8 +386,8 @@ pub(crate) enum LeaseAccess {
 ///
 /// # Errors
 /// Fails for the same reasons as [`authorize`].
-pub(crate) async fn authorize_lease<M: MemberApi, T>(
-    member: &M,
+pub(crate) async fn authorize_lease<T>(
+    member: &LocalMember,
     caller: &Caller,
     lease: i64,
     access: LeaseAccess,
@@ -429,7 +426,7 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     }
 
     let authorized = Authorized::new(request, caller.identity().clone(), auth.is_enabled());
-    authorized.recheck(member.auth_enabled(), || member.auth().revision())?;
+    member.recheck(&authorized)?;
     Ok(authorized)
 }
 
@@ -438,8 +435,8 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
 ///
 /// # Errors
 /// Fails for the same reasons as [`authorize`].
-pub(crate) async fn authorize_lease_renewal<M: MemberApi>(
-    member: &M,
+pub(crate) async fn authorize_lease_renewal(
+    member: &LocalMember,
     caller: &Caller,
     lease: i64,
 ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
@@ -464,8 +461,8 @@ pub(crate) async fn authorize_lease_renewal<M: MemberApi>(
 ///
 /// # Errors
 /// Fails if the caller lacks permission, or if `keys_from_leader` fails.
-pub(crate) async fn authorize_renewal_with_leader_fallback<M: MemberApi>(
-    member: &M,
+pub(crate) async fn authorize_renewal_with_leader_fallback(
+    member: &LocalMember,
     caller: &Caller,
     request: pb::LeaseKeepAliveRequest,
     keys_from_leader: impl Future<Output = Result<Vec<bytes::Bytes>, Status>>,
@@ -498,8 +495,8 @@ impl AccessRule for LeaseKeys {
 }
 
 /// Checks access to every key that is attached to these leases on this member.
-async fn check_lease_keys<M: MemberApi>(
-    member: &M,
+async fn check_lease_keys(
+    member: &LocalMember,
     auth: &Arc<AuthStore>,
     auth_info: &AuthInfo,
     leases: Vec<i64>,
@@ -519,8 +516,8 @@ async fn check_lease_keys<M: MemberApi>(
 ///
 /// # Errors
 /// Fails for the same reasons as [`authorize`].
-pub(crate) fn check_keys_readable<M: MemberApi>(
-    member: &M,
+pub(crate) fn check_keys_readable(
+    member: &LocalMember,
     auth_info: &AuthInfo,
     keys: &[bytes::Bytes],
 ) -> Result<(), Status> {
@@ -538,8 +535,8 @@ const LEASES_PER_CHECK: usize = 1_000;
 ///
 /// # Errors
 /// Fails for the same reasons as [`authorize`].
-pub(crate) async fn authorize_all_leases<M: MemberApi>(
-    member: &M,
+pub(crate) async fn authorize_all_leases(
+    member: &LocalMember,
     caller: &Caller,
 ) -> Result<Authorized<pb::LeaseLeasesRequest>, Status> {
     let request = pb::LeaseLeasesRequest {};
@@ -568,8 +565,8 @@ pub(crate) async fn authorize_all_leases<M: MemberApi>(
 }
 
 /// Authorizes a request for any authenticated user. The handler must check any keys itself.
-pub(crate) fn authorize_user<M: MemberApi, T>(
-    member: &M,
+pub(crate) fn authorize_user<T>(
+    member: &LocalMember,
     caller: &Caller,
     request: T,
 ) -> Result<Authorized<T>, Status> {

@@ -19,7 +19,7 @@ use self::request::HttpRequest;
 use self::response::{not_found, ok_response, plain_text_error, reject_unless_get};
 use crate::gateway::{self, Gateway};
 use crate::grpc::ResponseBody;
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 use crate::metrics::MetricsRegistry;
 use crate::services::Services;
 use crate::v2::V2Api;
@@ -27,14 +27,14 @@ use crate::v2::V2Api;
 pub use access::HttpAccessPolicy;
 
 /// Per-shard state of the HTTP endpoints.
-pub(crate) struct HttpEndpoints<M> {
-    pub(crate) member: M,
+pub(crate) struct HttpEndpoints {
+    pub(crate) member: LocalMember,
     pub(crate) access: Arc<HttpAccessPolicy>,
     pub(crate) registry: Arc<MetricsRegistry>,
     /// `None` with `--enable-grpc-gateway=false`.
-    pub(crate) gateway: Option<Gateway<Services<M>>>,
+    pub(crate) gateway: Option<Gateway<Services>>,
     /// Present only with `--enable-v2`.
-    pub(crate) v2: Option<V2Api<Services<M>>>,
+    pub(crate) v2: Option<V2Api<Services>>,
     /// Whether `--enable-pprof` is set.
     pub(crate) is_pprof_enabled: bool,
     /// Whether startup has finished. The metrics listeners respond even before then.
@@ -48,8 +48,8 @@ const NO_PROFILER_MESSAGE: &str =
   perf record --call-graph dwarf -F 99 -p \"$(pidof etcd)\" -- sleep 30 && perf report";
 
 /// Routes a request according to its listener and path.
-pub(crate) async fn handle<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+pub(crate) async fn handle(
+    http: &HttpEndpoints,
     mut request: HttpRequest,
 ) -> Response<ResponseBody> {
     match request.listener {
@@ -116,8 +116,8 @@ fn redirect_to_clean_path(request: &HttpRequest) -> Option<Response<ResponseBody
 
 /// Rejects a gateway request with a client certificate while authentication is enabled. The gateway
 /// ignores certificates, so the client would not get the permissions that it expects.
-fn reject_gateway_client_cert<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+fn reject_gateway_client_cert(
+    http: &HttpEndpoints,
     request: &HttpRequest,
 ) -> Option<Response<ResponseBody>> {
     let has_common_name = request.client.common_name.as_ref().is_some_and(|name| !name.is_empty());
@@ -131,8 +131,8 @@ fn reject_gateway_client_cert<M: MemberApi>(
     http.member.auth_enabled().then(|| plain_text_error(StatusCode::BAD_REQUEST, message))
 }
 
-async fn handle_client_request<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+async fn handle_client_request(
+    http: &HttpEndpoints,
     request: &mut HttpRequest,
 ) -> Response<ResponseBody> {
     if let Some(gateway) = &http.gateway
@@ -157,12 +157,12 @@ async fn handle_client_request<M: MemberApi>(
     }
 }
 
-async fn handle_metrics_or_health<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+async fn handle_metrics_or_health(
+    http: &HttpEndpoints,
     request: &HttpRequest,
 ) -> Option<Response<ResponseBody>> {
     if request.path() == "/metrics" {
-        let body = http.registry.scrape(&http.member).await;
+        let body = http.registry.scrape(&http.member);
         let content_type = "text/plain; version=0.0.4; charset=utf-8";
         return Some(ok_response(content_type, body));
     }
@@ -170,10 +170,7 @@ async fn handle_metrics_or_health<M: MemberApi>(
 }
 
 /// Serves `/version` on client and peer listeners.
-fn handle_version<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    request: &HttpRequest,
-) -> Response<ResponseBody> {
+fn handle_version(http: &HttpEndpoints, request: &HttpRequest) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }

@@ -9,15 +9,14 @@
 //! 2. `grpc`, `gateway`, `http` and `v2` each implement one protocol.
 //! 3. `services` contains the handlers for all methods in `mainstay_grpc::method`.
 //! 4. `authz` authenticates the caller and authorizes each request, and `audit` records it.
-//! 5. [`member`] defines the traits through which the services access the member.
-//! 6. `local_member` implements those traits on top of the member runtime.
+//! 5. `local_member` passes authorized requests to the member runtime.
 //!
-//! [`api`] contains the types that these modules share, and `metrics` the Prometheus metrics.
+//! `api` contains the types that these modules share, and `metrics` the Prometheus metrics.
 //!
 //! The protocols and services must not access Raft, the WAL or the database directly; they go
-//! through [`member::MemberApi`]. Start reading at `services.rs`, then `services/kv.rs`.
+//! through [`LocalMember`]. Start reading at `services.rs`, then `services/kv.rs`.
 
-pub mod api;
+mod api;
 mod audit;
 mod authz;
 #[doc(hidden)]
@@ -26,14 +25,12 @@ mod gateway;
 mod grpc;
 mod http;
 mod local_member;
-pub mod member;
 mod metrics;
 mod serve;
 mod services;
 mod v2;
 
 pub use audit::HANDSHAKE_CALL_NAMES;
-pub use authz::Authorized;
 pub use http::HttpAccessPolicy;
 pub use local_member::{LocalMember, LoginAuthenticator};
 pub use metrics::FeatureGateStatus;

@@ -1,117 +1,94 @@
-//! The production implementation of [`MemberApi`], backed by the runtime's [`MemberHandle`].
+//! [`LocalMember`], through which the services and endpoints use the member runtime.
 //!
-//! This module depends on both `member` and `services`, and neither of them depends on it.
+//! It keeps the runtime's [`MemberHandle`] private, so that the store can be read or modified only
+//! with an [`Authorized`] request (see `authz.rs`), and it converts errors to a gRPC [`Status`].
+//!
+//! A *view* is an immutable snapshot of the key-value store at one revision. The *read pool* is the
+//! thread pool for reads that would block a shard for too long.
 
 mod auth;
 mod cluster;
 
-use std::future::Future;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore, classify};
+use mainstay_apply::quota::Quota;
+use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthStore, classify};
 use mainstay_backend::bolt::{self, ExportedDbFile};
-use mainstay_credentials::ClientOrigin;
 use mainstay_env_os::threads;
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
 use mainstay_member_runtime::{
-    DbCopy, DiskState, MemberHandle, MemberIdentity, RecentDelays, RequestError, RequestField,
-    WatchCommand, WatchStream, WatcherPage,
+    DbCopy, DiskState, MemberHandle, MemberIdentity, PublishedRaftStatus, RecentDelays,
+    RequestError, RequestField, RuntimeOptions, WatchClient, WatchStream, WatcherPage,
 };
-use mainstay_mvcc::{KeyIndex, RangeChunks, RangeEstimate};
+use mainstay_mvcc::{KeyIndex, RangeChunks, RangeEstimate, RangeReply};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
-use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
-use mainstay_types::{KeyRange, LeaseId, MemberId, Version};
-use mainstay_watch::{WatchReply, WatchResponseHeader};
+use mainstay_types::{KeyRange, LeaseId, Version};
 
-use crate::api::{IntoStatus, RequestMessages, ResponseSink};
+use crate::api::IntoStatus;
 use crate::authz::Authorized;
-use crate::member::{
-    HashKvCallResult, LeaderOnlyResult, MemberApi, MemberClusterApi as _, NextKeyFn, RangeResult,
-    ReportedRaftStatus, ServiceSettings, StoreSizes, TokenOwner, WatchAuthorizer,
-};
-use crate::services::watch::{self, ResponseKind, WatchLink};
 
 pub use auth::LoginAuthenticator;
 
-/// The member running in this process, as seen by the services. Clones share the same member.
-#[derive(Clone)]
-pub struct LocalMember {
-    handle: MemberHandle,
-    settings: Arc<ServiceSettings>,
-    strict_reconfig: bool,
-    login: Arc<LoginAuthenticator>,
+/// The message reported by `Status`, health probes and rejected requests when the disk is full.
+pub(crate) const DISK_FULL_MESSAGE: &str = "etcdserver: the disk of this member is full";
+
+/// Storage sizes and counters, as reported by `Status` and the metrics.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoreSizes {
+    /// Allocated size of the database in bytes.
+    pub(crate) db_bytes: u64,
+    /// Number of database bytes that hold data.
+    pub(crate) db_in_use_bytes: u64,
+    /// Number of live keys.
+    pub(crate) key_count: u64,
+    /// Current revision.
+    pub(crate) revision: i64,
+    /// Compacted revision; -1 before the first compaction.
+    pub(crate) compact_revision: i64,
+    /// Number of open read transactions.
+    pub(crate) open_readers: u64,
+    /// Number of proposals that are waiting for a reply.
+    pub(crate) proposals_pending: u64,
+    /// Number of proposals that failed or timed out.
+    pub(crate) proposals_failed: u64,
+    /// Number of leader changes that this member has seen.
+    pub(crate) leader_changes: u64,
+    /// Size of the rows that have been applied but not yet written to the database file.
+    pub(crate) db_pending_bytes: u64,
+    /// Free bytes on the disk.
+    pub(crate) disk_free_bytes: u64,
+    /// Bytes on the disk that the member keeps in reserve.
+    pub(crate) disk_reserve_bytes: u64,
 }
 
-impl LocalMember {
-    /// Wraps a runtime handle, using simple tokens and strict reconfiguration checks.
-    pub fn new(handle: MemberHandle) -> LocalMember {
-        let options = handle.options();
-        let login = LoginAuthenticator::with_default_cost(Arc::clone(&options.client_limits));
-        let quota = mainstay_apply::quota::Quota::from_flag(options.quota_bytes);
-        let settings = ServiceSettings {
-            max_request_bytes: options.max_request_bytes,
-            max_txn_ops: options.max_txn_ops,
-            election_timeout: options.election_timeout,
-            request_timeout: options.request_timeout(),
-            quota_bytes: quota.limit(),
-            warning_apply_duration: options.warning_apply_duration,
-        };
-
-        LocalMember {
-            handle,
-            settings: Arc::new(settings),
-            strict_reconfig: true,
-            login: Arc::new(login),
-        }
-    }
-
-    /// Sets `--strict-reconfig-check`, which is on by default.
-    #[must_use]
-    pub fn with_strict_reconfig(self, strict_reconfig: bool) -> LocalMember {
-        LocalMember { strict_reconfig, ..self }
-    }
-
-    /// Sets the login configuration: the bcrypt cost and the token type.
-    #[must_use]
-    pub fn with_login(self, login: LoginAuthenticator) -> LocalMember {
-        LocalMember { login: Arc::new(login), ..self }
-    }
-
-    /// Checks after a read that the caller may still see the result.
-    fn recheck<T>(&self, request: &Authorized<T>) -> Result<(), Status> {
-        request.recheck(self.handle.auth_enabled(), || self.handle.auth().revision())
-    }
-
-    /// Returns whether this member is a learner. The leader cannot be one, so it skips the
-    /// membership lookup.
-    fn is_learner(&self, leader: MemberId) -> bool {
-        let local_id = self.handle.identity().member;
-        leader != local_id
-            && self.membership().member(local_id).is_some_and(|member| member.is_learner)
-    }
-
-    /// Decides the result for a lease whose expiry this member is not tracking. Normally that is
-    /// `not_found`. If the lease does exist, this member has just lost leadership, and the request
-    /// must go to the new leader.
-    fn untracked_lease_result<T>(&self, lease: LeaseId, not_found: T) -> LeaderOnlyResult<T> {
-        let lease_exists = self.handle.lease_table().contains(lease);
-        if lease_exists || !self.handle.is_leader() {
-            LeaderOnlyResult::NotLeader
-        } else {
-            LeaderOnlyResult::Done(not_found)
-        }
-    }
-
-    /// Commits all applied entries to the database file.
-    async fn commit_applied_entries(&self) -> Result<(), Status> {
-        self.handle.commit_backend().await.map_err(IntoStatus::into_status)
-    }
+/// Result of `HashKV`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HashKvCallResult {
+    /// Hash of the key-value history up to `hash_revision`.
+    pub(crate) hash: u32,
+    /// The compacted revision. Older revisions are not part of the hash.
+    pub(crate) compact_revision: i64,
+    /// The revision up to which keys are hashed.
+    pub(crate) hash_revision: i64,
+    /// Current revision of the store.
+    pub(crate) revision: i64,
 }
+
+/// The result of a request that only the leader can serve.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LeaderOnlyResult<T> {
+    /// This member is the leader and has served the request.
+    Done(T),
+    /// This member is not the leader, so the request has to be forwarded.
+    NotLeader,
+}
+
+/// Returns the first key at or after a given key in a sorted set.
+pub(crate) type NextKeyFn<'a> = dyn Fn(&Bytes) -> Option<&'a Bytes> + 'a;
 
 /// Returns the error for a reply whose type does not match its request, which indicates a bug.
 fn unexpected_reply<T>(reply: ApplyReply) -> Result<T, Status> {
@@ -131,58 +108,157 @@ macro_rules! propose {
     }};
 }
 
-impl MemberApi for LocalMember {
-    async fn run_on_shard(&self) {
+/// The member running in this process, as seen by the services. Clones share the same member.
+#[derive(Clone)]
+pub struct LocalMember {
+    handle: MemberHandle,
+    request_timeout: Duration,
+    election_timeout: Duration,
+    strict_reconfig: bool,
+    login: Arc<LoginAuthenticator>,
+}
+
+impl LocalMember {
+    /// Wraps a runtime handle, using simple tokens and strict reconfiguration checks.
+    pub fn new(handle: MemberHandle) -> LocalMember {
+        let limits = Arc::clone(&handle.options().client_limits);
+        LocalMember {
+            request_timeout: handle.request_timeout(),
+            election_timeout: handle.options().election_timeout,
+            handle,
+            strict_reconfig: true,
+            login: Arc::new(LoginAuthenticator::with_default_cost(limits)),
+        }
+    }
+
+    /// Sets `--strict-reconfig-check`, which is on by default.
+    #[must_use]
+    pub fn with_strict_reconfig(self, strict_reconfig: bool) -> LocalMember {
+        LocalMember { strict_reconfig, ..self }
+    }
+
+    /// Sets the login configuration: the bcrypt cost and the token type.
+    #[must_use]
+    pub fn with_login(self, login: LoginAuthenticator) -> LocalMember {
+        LocalMember { login: Arc::new(login), ..self }
+    }
+
+    /// Shortens the waits of the services, but not those of the runtime. No option can do this,
+    /// because the request timeout is at least 5 s.
+    #[cfg(test)]
+    pub(crate) fn with_timeouts(self, timeout: Duration) -> LocalMember {
+        LocalMember { request_timeout: timeout, election_timeout: timeout, ..self }
+    }
+
+    /// Checks after a read that the caller may still see the result.
+    pub(crate) fn recheck<T>(&self, request: &Authorized<T>) -> Result<(), Status> {
+        request.recheck(self.handle.auth_enabled(), || self.handle.auth().revision())
+    }
+
+    /// Returns whether this member is a learner. The leader cannot be one, so it skips the
+    /// membership lookup.
+    pub(crate) fn is_learner(&self) -> bool {
+        let local_id = self.handle.identity().member;
+        self.raft_status().leader != local_id
+            && self.membership().member(local_id).is_some_and(|member| member.is_learner)
+    }
+
+    /// Decides the result for a lease whose expiry this member is not tracking. Normally that is
+    /// `not_found`. If the lease does exist, this member has just lost leadership, and the request
+    /// must go to the new leader.
+    fn untracked_lease_result<T>(&self, lease: LeaseId, not_found: T) -> LeaderOnlyResult<T> {
+        let lease_exists = self.handle.lease_table().contains(lease);
+        if lease_exists || !self.handle.is_leader() {
+            LeaderOnlyResult::NotLeader
+        } else {
+            LeaderOnlyResult::Done(not_found)
+        }
+    }
+
+    /// Commits all applied entries to the database file.
+    async fn commit_applied_entries(&self) -> Result<(), Status> {
+        self.handle.commit_backend().await.map_err(IntoStatus::into_status)
+    }
+
+    /// Passes requests and replies between a shard and the member. Each shard runs this future
+    /// for as long as it serves clients.
+    pub(crate) async fn run_on_shard(&self) {
         let handle = self.handle.clone();
         threads::spawn_local(async move { handle.report_progress().await });
         self.handle.run_mailbox().await;
     }
 
-    async fn report_progress(&self) {
+    /// Keeps reporting to the watchdog that the calling thread makes progress. Never resolves.
+    pub(crate) async fn report_progress(&self) {
         self.handle.report_progress().await;
     }
 
-    fn identity(&self) -> MemberIdentity {
+    /// Returns the cluster ID and the member ID.
+    pub(crate) fn identity(&self) -> MemberIdentity {
         self.handle.identity()
     }
 
-    fn raft_status(&self) -> ReportedRaftStatus {
-        let raft_status = self.handle.raft_status();
-        ReportedRaftStatus {
-            term: raft_status.term,
-            leader: raft_status.leader,
-            commit_index: raft_status.committed,
-            applied_index: raft_status.applied,
-            is_learner: self.is_learner(raft_status.leader),
-        }
+    /// Returns the member's current Raft state.
+    pub(crate) fn raft_status(&self) -> PublishedRaftStatus {
+        self.handle.raft_status()
     }
 
-    fn settings(&self) -> &ServiceSettings {
-        &self.settings
+    /// Returns the options that the member was started with.
+    pub(crate) fn options(&self) -> &RuntimeOptions {
+        self.handle.options()
     }
 
-    fn revision(&self) -> i64 {
+    /// Returns how long a request may wait before it fails with a timeout.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.request_timeout
+    }
+
+    /// Returns the Raft election timeout (`--election-timeout`).
+    pub(crate) fn election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+
+    /// Returns the quota of the backend in bytes, or `None` if there is no quota.
+    pub(crate) fn quota_bytes(&self) -> Option<u64> {
+        Quota::from_flag(self.options().quota_bytes).limit()
+    }
+
+    /// Returns the revision of the newest published view.
+    pub(crate) fn revision(&self) -> i64 {
         self.handle.view().revision()
     }
 
-    fn count_keys<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> u64 {
+    /// Returns the number of live keys in a range of the newest view. The range must be part of the
+    /// authorized request. Costs only a few index lookups.
+    pub(crate) fn count_keys<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> u64 {
         let range = KeyRange::from_wire(range.key.clone(), range.range_end.clone());
         self.handle.view().count(&range) as u64
     }
 
-    fn estimate_range<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> RangeEstimate {
+    /// Estimates the memory needed to read a range, which must be part of the authorized request.
+    pub(crate) fn estimate_range<T>(
+        &self,
+        _: &Authorized<T>,
+        range: &pb::RangeRequest,
+    ) -> RangeEstimate {
         self.handle.view().estimate_range_memory(range)
     }
 
-    fn key_index<T>(&self, _: &Authorized<T>) -> KeyIndex {
+    /// Returns the newest key index. Only keys covered by the authorized request may be revealed.
+    pub(crate) fn key_index<T>(&self, _: &Authorized<T>) -> KeyIndex {
         self.handle.view().key_index().clone()
     }
 
-    fn lease_table(&self, _: &Authorized<mainstaypb::LeaseGroupsRequest>) -> Arc<LeaseTable> {
+    /// Returns the leases with their keys.
+    pub(crate) fn lease_table(
+        &self,
+        _: &Authorized<mainstaypb::LeaseGroupsRequest>,
+    ) -> Arc<LeaseTable> {
         self.handle.lease_table()
     }
 
-    async fn list_watchers(
+    /// Returns one batch of watchers, or `None` if `batch_index` is past the last batch.
+    pub(crate) async fn list_watchers(
         &self,
         _: &Authorized<mainstaypb::WatchersRequest>,
         batch_index: usize,
@@ -190,19 +266,23 @@ impl MemberApi for LocalMember {
         self.handle.list_watchers(batch_index).await.map_err(IntoStatus::into_status)
     }
 
-    fn recent_delays(&self, period: Duration) -> RecentDelays {
+    /// Returns the time spent in slow WAL writes and in slow applies during the last `period`.
+    pub(crate) fn recent_delays(&self, period: Duration) -> RecentDelays {
         self.handle.recent_delays(period)
     }
 
-    fn db_size(&self) -> u64 {
+    /// Returns the database size in bytes, including pending rows. Called for every write.
+    pub(crate) fn db_size(&self) -> u64 {
         self.handle.backend().size_with_pending()
     }
 
-    fn disk_state(&self) -> DiskState {
+    /// Returns whether the disk is full and whether that blocks writes. Called for every write.
+    pub(crate) fn disk_state(&self) -> DiskState {
         self.handle.disk_state()
     }
 
-    fn sizes(&self) -> StoreSizes {
+    /// Returns the current storage sizes and counters.
+    pub(crate) fn sizes(&self) -> StoreSizes {
         let view = self.handle.view();
         let backend = self.handle.backend();
         let disk_free = self.handle.disk_free_bytes();
@@ -223,48 +303,35 @@ impl MemberApi for LocalMember {
         }
     }
 
-    fn stats(&self) -> &mainstay_member_runtime::stats::Stats {
+    /// Returns the counters of the member's threads.
+    pub(crate) fn stats(&self) -> &mainstay_member_runtime::stats::Stats {
         self.handle.stats()
     }
 
-    fn auth_enabled(&self) -> bool {
+    /// Returns whether authentication is enabled. Called for every RPC.
+    pub(crate) fn auth_enabled(&self) -> bool {
         self.handle.auth_enabled()
     }
 
-    fn auth(&self) -> Arc<AuthStore> {
+    /// Returns users and roles as of the last applied entry.
+    pub(crate) fn auth(&self) -> Arc<AuthStore> {
         self.handle.auth()
     }
 
-    fn auth_changes(&self) -> tokio::sync::watch::Receiver<u64> {
+    /// Returns a receiver that is notified whenever [`LocalMember::auth`] changes.
+    pub(crate) fn auth_changes(&self) -> tokio::sync::watch::Receiver<u64> {
         self.handle.auth_changes()
     }
 
-    fn token_owner(&self, token: &str) -> Option<TokenOwner> {
-        self.login.token_owner(&self.handle, token)
-    }
-
-    fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
-        self.login.jwt_auth_revision(token)
-    }
-
-    fn has_simple_tokens(&self) -> bool {
+    /// Returns whether the member issues simple tokens, which are created by log entries.
+    pub(crate) fn has_simple_tokens(&self) -> bool {
         self.handle.has_simple_tokens()
     }
 
-    async fn authenticate(
-        &self,
-        request: pb::AuthenticateRequest,
-        origin: ClientOrigin,
-    ) -> Result<pb::AuthenticateResponse, Status> {
-        self.log_in(request, origin).await
-    }
-
-    async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<ApplyReply, Status> {
-        let (request, auth_info) = request.into_parts();
-        self.propose_auth(&auth_info, request).await
-    }
-
-    async fn check_lease_key_access(
+    /// Checks access to all keys that are attached to these leases on this member. `check` is
+    /// called for each lease, with a function that finds the lease's first key at or after a given
+    /// key.
+    pub(crate) async fn check_lease_key_access(
         &self,
         leases: Vec<i64>,
         check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
@@ -285,54 +352,84 @@ impl MemberApi for LocalMember {
         result.map_err(IntoStatus::into_status)
     }
 
-    fn may_renew_lease(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
+    /// Returns whether a user may write all keys that this member knows to be attached to a lease,
+    /// or `None` if it does not know the lease.
+    pub(crate) fn may_renew_lease(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
         self.handle.may_renew(user, LeaseId(lease))
     }
 
-    fn cluster_version(&self) -> Option<Version> {
+    /// Returns the cluster version, once decided.
+    pub(crate) fn cluster_version(&self) -> Option<Version> {
         self.handle.membership().version()
     }
 
-    fn storage_version(&self) -> Option<Version> {
+    /// Returns the storage version. Databases in the etcd 3.5 format have none.
+    pub(crate) fn storage_version(&self) -> Option<Version> {
         self.handle.storage_version()
     }
 
-    async fn read_barrier(&self) -> Result<(), Status> {
+    /// The read barrier: waits until reads on this member see every write that was acknowledged
+    /// before the call.
+    pub(crate) async fn read_barrier(&self) -> Result<(), Status> {
         self.handle.read_barrier().await.map_err(IntoStatus::into_status)
     }
 
-    async fn wait_until_persisted(&self) -> Result<(), Status> {
+    /// Waits until all entries appended to the log before the call are on disk.
+    pub(crate) async fn wait_until_persisted(&self) -> Result<(), Status> {
         self.handle.wait_for_log_sync().await.map_err(IntoStatus::into_status)
     }
 
-    fn range(&self, request: &Authorized<pb::RangeRequest>) -> Result<RangeResult, Status> {
+    /// Reads a range from the newest view. Blocks the thread on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the revision is compacted or in the future, on a disk error, or if users or roles
+    /// changed during the read.
+    pub(crate) fn range(
+        &self,
+        request: &Authorized<pb::RangeRequest>,
+    ) -> Result<RangeReply, Status> {
         let reply = self.handle.view().range(request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
     }
 
-    fn start_chunked_range(
+    /// Starts a read like [`LocalMember::range`] whose keys are then fetched in chunks. Returns
+    /// `None` if the response has to be built as a whole. Blocks the thread.
+    ///
+    /// # Errors
+    /// Fails if the revision is compacted or in the future, or if users or roles changed.
+    pub(crate) fn start_chunked_range(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<Option<(RangeResult, RangeChunks)>, Status> {
+    ) -> Result<Option<(RangeReply, RangeChunks)>, Status> {
         let chunked_range =
             RangeChunks::plan(self.handle.view(), request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(chunked_range)
     }
 
-    fn move_to_newest_view(&self, chunks: &mut RangeChunks) -> bool {
+    /// Moves a chunked read to the newest view, so that it does not pin old database pages.
+    /// Returns `false` if the revision being read has been compacted in that view.
+    pub(crate) fn move_to_newest_view(&self, chunks: &mut RangeChunks) -> bool {
         chunks.switch_view(self.handle.view())
     }
 
-    fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
+    /// Evaluates a read-only transaction at the newest view. Blocks the thread.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`LocalMember::range`].
+    pub(crate) fn read_txn(
+        &self,
+        request: &Authorized<pb::TxnRequest>,
+    ) -> Result<pb::TxnResponse, Status> {
         let reply = classify::execute_read_only_txn(&self.handle.view(), request)
             .map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
     }
 
-    async fn run_on_read_pool<T: Send + 'static>(
+    /// Runs `work` on the read pool, so that it does not block a shard.
+    pub(crate) async fn run_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
@@ -340,36 +437,50 @@ impl MemberApi for LocalMember {
         self.handle.run_on_read_pool(move || work(&member)).await.map_err(IntoStatus::into_status)
     }
 
-    async fn run_first_on_read_pool<T: Send + 'static>(
+    /// Runs a short job on the read pool, ahead of all queued jobs. The caller must limit the
+    /// number of such jobs, so that threads remain available for other reads.
+    pub(crate) async fn run_first_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         self.handle.run_first_on_read_pool(work).await.map_err(IntoStatus::into_status)
     }
 
-    async fn run_on_background_thread<T: Send + 'static>(
+    /// Runs slow `work` on the background thread, so that it does not delay reads.
+    pub(crate) async fn run_on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         self.handle.run_on_background_thread(work).await.map_err(IntoStatus::into_status)
     }
 
-    async fn put(&self, request: Authorized<pb::PutRequest>) -> Result<pb::PutResponse, Status> {
+    /// Proposes a put and waits until this member has applied it.
+    pub(crate) async fn put(
+        &self,
+        request: Authorized<pb::PutRequest>,
+    ) -> Result<pb::PutResponse, Status> {
         propose!(self, Put, request)
     }
 
-    async fn delete_range(
+    /// Proposes a deletion and waits until this member has applied it.
+    pub(crate) async fn delete_range(
         &self,
         request: Authorized<pb::DeleteRangeRequest>,
     ) -> Result<pb::DeleteRangeResponse, Status> {
         propose!(self, DeleteRange, request)
     }
 
-    async fn txn(&self, request: Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
+    /// Proposes a transaction and waits until this member has applied it.
+    pub(crate) async fn txn(
+        &self,
+        request: Authorized<pb::TxnRequest>,
+    ) -> Result<pb::TxnResponse, Status> {
         propose!(self, Txn, request)
     }
 
-    async fn compact(
+    /// Proposes a compaction. If `physical` is set, waits until the compacted rows are removed from
+    /// the database file.
+    pub(crate) async fn compact(
         &self,
         request: Authorized<pb::CompactionRequest>,
     ) -> Result<pb::CompactionResponse, Status> {
@@ -385,7 +496,8 @@ impl MemberApi for LocalMember {
         Ok(reply)
     }
 
-    async fn lease_grant(
+    /// Proposes a new lease. The member chooses an ID if the requested ID is 0.
+    pub(crate) async fn lease_grant(
         &self,
         request: Authorized<pb::LeaseGrantRequest>,
     ) -> Result<pb::LeaseGrantResponse, Status> {
@@ -401,14 +513,18 @@ impl MemberApi for LocalMember {
         }
     }
 
-    async fn lease_revoke(
+    /// Proposes the revocation of a lease.
+    pub(crate) async fn lease_revoke(
         &self,
         request: Authorized<pb::LeaseRevokeRequest>,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
         propose!(self, LeaseRevoke, request)
     }
 
-    async fn lease_renew(
+    /// Renews a lease if this member is the leader. Returns its TTL in seconds, or `None` if the
+    /// lease is unknown. To rule out a grant that has not been applied yet, call again after
+    /// [`LocalMember::read_barrier`].
+    pub(crate) async fn lease_renew(
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
     ) -> Result<LeaderOnlyResult<Option<i64>>, Status> {
@@ -423,7 +539,10 @@ impl MemberApi for LocalMember {
         }
     }
 
-    async fn lease_time_to_live(
+    /// Returns the TTLs of a lease and, if requested, its keys, if this member is the leader. A TTL
+    /// of -1 with a granted TTL of 0 means that the lease does not exist. The header is left empty.
+    /// The caller must have awaited [`LocalMember::read_barrier`].
+    pub(crate) async fn lease_time_to_live(
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
     ) -> Result<LeaderOnlyResult<pb::LeaseTimeToLiveResponse>, Status> {
@@ -447,7 +566,8 @@ impl MemberApi for LocalMember {
         Ok(LeaderOnlyResult::Done(response))
     }
 
-    async fn leases(
+    /// Returns the IDs of all leases, ordered by expiry time.
+    pub(crate) async fn leases(
         &self,
         request: &Authorized<pb::LeaseLeasesRequest>,
     ) -> Result<Vec<i64>, Status> {
@@ -456,33 +576,21 @@ impl MemberApi for LocalMember {
         Ok(ids.into_iter().map(|id| id.0).collect())
     }
 
-    async fn alarm(
+    /// Proposes to raise or clear an alarm, or lists alarms.
+    pub(crate) async fn alarm(
         &self,
         request: Authorized<pb::AlarmRequest>,
     ) -> Result<pb::AlarmResponse, Status> {
         propose!(self, Alarm, request)
     }
 
-    async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Status> {
-        Ok(self.handle.alarms().list(pb::AlarmType::None as i32))
+    /// Returns the active alarms.
+    pub(crate) fn alarms(&self) -> Vec<pb::AlarmMember> {
+        self.handle.alarms().list(pb::AlarmType::None as i32)
     }
 
-    async fn members(
-        &self,
-        _: &Authorized<pb::MemberListRequest>,
-    ) -> Result<Vec<pb::Member>, Status> {
-        let membership = self.handle.membership();
-        let members = membership.members().map(|member| pb::Member {
-            id: member.id.0,
-            name: member.name.clone(),
-            peer_ur_ls: member.peer_urls.clone(),
-            client_ur_ls: member.client_urls.clone(),
-            is_learner: member.is_learner,
-        });
-        Ok(members.collect())
-    }
-
-    async fn hash(&self, _: &Authorized<pb::HashRequest>) -> Result<u32, Status> {
+    /// Returns the CRC-32 (Castagnoli) of the whole backend.
+    pub(crate) async fn hash(&self, _: &Authorized<pb::HashRequest>) -> Result<u32, Status> {
         self.commit_applied_entries().await?;
         let hash_backend = |member: &Self| {
             mainstay_backend::hash_buckets(member.handle.backend().snapshot().reader())
@@ -490,7 +598,8 @@ impl MemberApi for LocalMember {
         self.run_on_read_pool(hash_backend).await?.map_err(IntoStatus::into_status)
     }
 
-    async fn hash_kv(
+    /// Returns the hash of the key space at a revision. 0 means the newest.
+    pub(crate) async fn hash_kv(
         &self,
         request: &Authorized<pb::HashKvRequest>,
     ) -> Result<HashKvCallResult, Status> {
@@ -510,11 +619,16 @@ impl MemberApi for LocalMember {
         .await?
     }
 
-    async fn defragment(&self, _: &Authorized<pb::DefragmentRequest>) -> Result<(), Status> {
+    /// Rewrites the database without its free pages.
+    pub(crate) async fn defragment(
+        &self,
+        _: &Authorized<pb::DefragmentRequest>,
+    ) -> Result<(), Status> {
         self.handle.defragment().await.map_err(IntoStatus::into_status)
     }
 
-    async fn snapshot(
+    /// Returns a snapshot of the database that includes everything applied so far.
+    pub(crate) async fn snapshot(
         &self,
         _: &Authorized<pb::SnapshotRequest>,
     ) -> Result<Arc<dyn DbCopy>, Status> {
@@ -522,28 +636,9 @@ impl MemberApi for LocalMember {
         Ok(Arc::new(DatabaseSnapshot(self.handle.backend().snapshot().reader().export_db())))
     }
 
-    fn watch(
-        &self,
-        authorizer: impl WatchAuthorizer,
-        requests: impl RequestMessages,
-        responses: impl ResponseSink,
-    ) -> impl Future<Output = Result<(), Status>> {
-        let member = self.clone();
-        let hub_link = RuntimeWatchLink {
-            stream: self.handle.watch_stream(Some(authorizer.client())),
-            handle: self.handle.clone(),
-        };
-        let make_header = move || {
-            let identity = member.handle.identity();
-            WatchResponseHeader {
-                cluster_id: identity.cluster.0,
-                member_id: identity.member.0,
-                raft_term: member.handle.raft_status().term.0,
-            }
-        };
-
-        let fragment_bytes = (self.settings.max_request_bytes + GRPC_OVERHEAD_BYTES) as usize;
-        watch::serve(hub_link, make_header, fragment_bytes, authorizer, requests, responses)
+    /// Connects a new stream to the watch hub. The caller must authorize each of its watchers.
+    pub(crate) fn open_watch_stream(&self, client: WatchClient) -> WatchStream {
+        self.handle.watch_stream(Some(client))
     }
 }
 
@@ -562,40 +657,5 @@ impl DbCopy for DatabaseSnapshot {
             std::io::Error::new(kind, error)
         })?;
         if bytes_read == out.len() { Ok(()) } else { Err(std::io::ErrorKind::UnexpectedEof.into()) }
-    }
-}
-
-/// Connects one Watch stream to the runtime's watch hub and send metrics.
-struct RuntimeWatchLink {
-    stream: WatchStream,
-    handle: MemberHandle,
-}
-
-impl WatchLink for RuntimeWatchLink {
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.stream.poll_ready(cx)
-    }
-
-    fn send(&mut self, command: WatchCommand) {
-        self.stream.send(command);
-    }
-
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchReply>> {
-        self.stream.poll_next(cx)
-    }
-
-    fn record_send(&self, kind: ResponseKind, event_count: usize, start: Instant) {
-        let stats = self.handle.stats();
-        let elapsed = start.elapsed();
-        match kind {
-            ResponseKind::Events => {
-                stats.watch_send.observe(elapsed);
-                stats
-                    .watch_send_per_event
-                    .observe_value(elapsed.as_secs_f64() / event_count as f64);
-            }
-            ResponseKind::Control => stats.watch_send_control.observe(elapsed),
-            ResponseKind::Progress => stats.watch_send_progress.observe(elapsed),
-        }
     }
 }

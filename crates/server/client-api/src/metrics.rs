@@ -15,7 +15,7 @@ use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_metrics::Counter;
 use mainstay_tls::TlsExpiryTracker;
 
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 use health::{HealthCounters, ServingState};
 
 pub(crate) use client_versions::{ApiVersionCallCounters, ClientVersions};
@@ -98,15 +98,13 @@ impl MetricsRegistry {
     }
 
     /// Counts a scrape and renders all metrics in Prometheus text format 0.0.4, sorted by name.
-    pub(crate) async fn scrape<M: MemberApi>(&self, member: &M) -> String {
+    pub(crate) fn scrape(&self, member: &LocalMember) -> String {
         self.scrapes.inc();
-        self.render(member).await
+        self.render(member)
     }
 
     /// Renders all metrics without counting a scrape, for inclusion in a report.
-    pub(crate) async fn render<M: MemberApi>(&self, member: &M) -> String {
-        // A member that is stopping cannot list its alarms, but still reports everything else.
-        let alarms = member.alarms().await.unwrap_or_default();
-        table::collect_families(self, member, &alarms).into_text()
+    pub(crate) fn render(&self, member: &LocalMember) -> String {
+        table::collect_families(self, member, &member.alarms()).into_text()
     }
 }

@@ -1,4 +1,4 @@
-//! etcd's gRPC services, which decode requests, call the [`MemberApi`] and encode responses.
+//! etcd's gRPC services, which decode requests, call the [`LocalMember`] and encode responses.
 //!
 //! This module runs the checks common to all calls, in the same order as etcd: whether a learner
 //! may serve the call, the `client-api-version`, and whether a leader is required. It then
@@ -23,7 +23,7 @@ mod range;
 mod range_chunks;
 mod upgrade;
 mod wait_queue;
-pub(crate) mod watch;
+mod watch;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -48,15 +48,16 @@ use crate::api::{BuildPermits, RequestMessages, ResponseSink, RpcCall};
 use crate::audit::{FirstMessageRecorder, PendingAuditRecord};
 use crate::authz::{self, Authorized, Caller, StreamAuth};
 use crate::grpc::Service;
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 use crate::metrics::{ApiVersionCallCounters, MetricsRegistry};
 use observation::CallObservation;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
-pub(crate) struct Services<M>(Rc<ServicesInner<M>>);
+#[derive(Clone)]
+pub(crate) struct Services(Rc<ServicesInner>);
 
-struct ServicesInner<M> {
-    member: M,
+struct ServicesInner {
+    member: LocalMember,
     registry: Arc<MetricsRegistry>,
     shutdown: ShutdownSignal,
     insight: Arc<InsightCollector>,
@@ -76,26 +77,20 @@ struct CachedApiVersion {
     counters: Arc<ApiVersionCallCounters>,
 }
 
-impl<M> Clone for Services<M> {
-    fn clone(&self) -> Services<M> {
-        Services(Rc::clone(&self.0))
-    }
-}
-
 /// Number of consecutive election timeouts without a leader after which a stream with `hasleader`
 /// is closed (`maxNoLeaderCnt` in etcd).
 const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(crate) fn new(
-        member: M,
+        member: LocalMember,
         registry: Arc<MetricsRegistry>,
         shutdown: ShutdownSignal,
         insight: Arc<InsightCollector>,
         shard_index: usize,
         audit_log: Option<AuditLog>,
         permits: BuildPermits,
-    ) -> Services<M> {
+    ) -> Services {
         let last_api_version = RefCell::new(None);
         Services(Rc::new(ServicesInner {
             member,
@@ -110,7 +105,7 @@ impl<M: MemberApi> Services<M> {
         }))
     }
 
-    fn member(&self) -> &M {
+    fn member(&self) -> &LocalMember {
         &self.0.member
     }
 
@@ -129,8 +124,7 @@ impl<M: MemberApi> Services<M> {
         is_unary: bool,
         pending_record: &mut Option<PendingAuditRecord>,
     ) -> Result<Caller, Status> {
-        let raft_status = self.member().raft_status();
-        if raft_status.is_learner {
+        if self.member().is_learner() {
             let is_allowed = match call.method.rpc {
                 Rpc::Snapshot | Rpc::Status => true,
                 // Learners serve serializable reads. The handler rejects linearizable ones.
@@ -146,7 +140,7 @@ impl<M: MemberApi> Services<M> {
         let counter = if is_unary { &counters.unary } else { &counters.stream };
         counter.inc();
 
-        if raft_status.leader == MemberId::NONE && call.requires_leader() {
+        if self.member().raft_status().leader == MemberId::NONE && call.requires_leader() {
             return Err(errors::NO_LEADER.status());
         }
 
@@ -176,11 +170,6 @@ impl<M: MemberApi> Services<M> {
         request: T,
     ) -> Result<Authorized<T>, Status> {
         authz::authorize(self.member(), caller, request).await
-    }
-
-    /// Checks after a read that the caller may still see the result.
-    fn recheck<T>(&self, authorized: &Authorized<T>) -> Result<(), Status> {
-        authorized.recheck(self.member().auth_enabled(), || self.member().auth().revision())
     }
 
     /// Returns the counters for the caller's API version. Caches the last one, because most callers
@@ -338,8 +327,7 @@ impl<M: MemberApi> Services<M> {
         match rpc {
             Rpc::Watch => {
                 let stream_auth = new_stream_auth();
-                // The member connects the stream to its watch hub and runs `watch::serve`.
-                Box::pin(async move { self.member().watch(stream_auth, requests, responses).await })
+                Box::pin(async move { self.watch(stream_auth, requests, responses).await })
             }
             Rpc::LeaseKeepAlive => {
                 let stream_auth = new_stream_auth();
@@ -371,7 +359,7 @@ impl<M: MemberApi> Services<M> {
     }
 
     /// Waits until the server shuts down, and returns the status to report to clients.
-    fn wait_for_shutdown(&self) -> impl Future<Output = Status> + use<M> {
+    fn wait_for_shutdown(&self) -> impl Future<Output = Status> + use<> {
         let shutdown = self.0.shutdown.clone();
         async move {
             shutdown.wait().await;
@@ -397,7 +385,7 @@ impl<M: MemberApi> Services<M> {
     async fn wait_for_leader_loss(&self) {
         let mut leaderless_timeouts = 0;
         while leaderless_timeouts < LEADERLESS_TIMEOUTS_MAX {
-            tokio::time::sleep(self.member().settings().election_timeout).await;
+            tokio::time::sleep(self.member().election_timeout()).await;
             let is_leaderless = self.member().raft_status().leader == MemberId::NONE;
             leaderless_timeouts = if is_leaderless { leaderless_timeouts + 1 } else { 0 };
         }
@@ -419,7 +407,7 @@ impl<M: MemberApi> Services<M> {
     }
 }
 
-impl<M: MemberApi> Service for Services<M> {
+impl Service for Services {
     async fn check_credentials(&self, call: &RpcCall) -> Result<(), Status> {
         let result = match self.identify(call).await {
             Ok(_) if call.client.admission.is_trusted() || !self.member().auth_enabled() => Ok(()),
@@ -500,7 +488,7 @@ impl<M: MemberApi> Service for Services<M> {
     }
 }
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     /// Serves a unary call that has passed [`Services::check_call`].
     async fn dispatch_unary(
         &self,

@@ -1,13 +1,11 @@
-//! Tests for the whole server, mostly with a fake member.
+//! Tests for the whole server.
 //!
-//! `client` and `raw_h2` are the test clients. `fake` serves an in-memory member whose state
-//! tests can set directly, and `real_member` serves a real member with a temporary data directory.
+//! `member` starts real members and injects faults, and `network` connects them to a cluster.
+//! `client` and `raw_h2` are the test clients.
 
 mod auth;
 mod client;
 mod cluster;
-mod fake;
-mod fake_cluster;
 mod framing;
 mod gateway;
 mod heavy_load;
@@ -15,13 +13,15 @@ mod hostile;
 mod http;
 mod listeners;
 mod lock;
+mod member;
 mod metrics;
+mod network;
 mod peer;
 mod peer_metrics;
 mod raw_h2;
-mod real_member;
 mod real_metrics;
 mod services;
+mod smoke;
 mod tls;
 mod v2;
 mod websocket;

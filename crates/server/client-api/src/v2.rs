@@ -35,7 +35,7 @@ use crate::grpc::{ResponseBody, ResponseFrame, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::{plain_text_error, with_cluster_id};
 use crate::http::time::unix_time_now;
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 use crate::services::internal_client::InternalClient;
 use line_stream::LineStream;
 use request::{Form, KeysOperation, KeysRequest};
@@ -76,9 +76,9 @@ impl<S: Service> V2Api<S> {
     }
 
     /// Routes a request whose path starts with `/v2/`.
-    pub(crate) async fn handle<M: MemberApi>(
+    pub(crate) async fn handle(
         &self,
-        member: &M,
+        member: &LocalMember,
         request: &mut HttpRequest,
     ) -> Response<ResponseBody> {
         let path = request.head.uri().path().to_owned();
@@ -97,9 +97,9 @@ impl<S: Service> V2Api<S> {
         with_cluster_id(member, response)
     }
 
-    async fn handle_keys<M: MemberApi>(
+    async fn handle_keys(
         &self,
-        member: &M,
+        member: &LocalMember,
         request: &mut HttpRequest,
         path: &str,
     ) -> Response<ResponseBody> {
@@ -124,9 +124,9 @@ impl<S: Service> V2Api<S> {
         }
     }
 
-    async fn execute_keys_request<M: MemberApi>(
+    async fn execute_keys_request(
         &self,
-        member: &M,
+        member: &LocalMember,
         request: &mut HttpRequest,
         method: &Method,
         path: &str,
@@ -166,7 +166,7 @@ impl<S: Service> V2Api<S> {
                 )
             }
             operation => {
-                let timeout = member.settings().request_timeout;
+                let timeout = member.request_timeout();
                 let change_future =
                     tokio::time::timeout(timeout, apply_change(&client, &path, &operation));
                 change_future.await.map_err(|_| internal_error(&errors::TIMEOUT.status()))??
@@ -246,12 +246,12 @@ fn json_response(status: StatusCode, json: Vec<u8>) -> Response<ResponseBody> {
     response
 }
 
-fn with_raft_headers<M: MemberApi>(
-    member: &M,
+fn with_raft_headers(
+    member: &LocalMember,
     mut response: Response<ResponseBody>,
 ) -> Response<ResponseBody> {
     let raft_status = member.raft_status();
-    response.headers_mut().insert(RAFT_INDEX_HEADER, raft_status.commit_index.0.into());
+    response.headers_mut().insert(RAFT_INDEX_HEADER, raft_status.committed.0.into());
     response.headers_mut().insert(RAFT_TERM_HEADER, raft_status.term.0.into());
     response
 }
@@ -369,8 +369,8 @@ async fn revoke_lease<S: Service>(client: &InternalClient<S>, lease: Option<i64>
 }
 
 /// Responds with the next matching event, or with all matching events if `is_stream` is set.
-fn wait_for_event<M: MemberApi, S: Service>(
-    member: &M,
+fn wait_for_event<S: Service>(
+    member: &LocalMember,
     client: InternalClient<S>,
     filter: EventFilter,
     wait_index: Option<u64>,

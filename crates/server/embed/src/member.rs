@@ -98,7 +98,6 @@ impl MemberControl {
         self.threads.cancel();
     }
 
-    #[expect(clippy::too_many_lines, reason = "keeps the order of startup in one place")]
     fn start(
         &mut self,
         components: &mut Components,

@@ -24,14 +24,14 @@ use super::chunks::ResponseChunks;
 
 /// The client at the other end of a connection.
 #[derive(Debug, Default)]
-pub struct ClientConn {
+pub(crate) struct ClientConn {
     /// Remote address, for logging. Empty on a Unix socket.
-    pub address: String,
+    pub(crate) address: String,
     /// Whether the connection is encrypted.
-    pub is_tls: bool,
+    pub(crate) is_tls: bool,
     /// Common name of the client's certificate. Only set with `--client-cert-auth`, which
     /// treats the common name as a user name.
-    pub common_name: Option<String>,
+    pub(crate) common_name: Option<String>,
     /// Admission control state: the connection's memory budget, and whether the stricter limits for
     /// clients that have not authenticated still apply.
     pub(crate) admission: Rc<ConnectionAdmission>,
@@ -96,15 +96,15 @@ pub(crate) enum Protocol {
 }
 
 /// The context of an RPC that is being served.
-pub struct RpcCall {
+pub(crate) struct RpcCall {
     /// The method being called, including its access level.
-    pub method: &'static Method,
+    pub(crate) method: &'static Method,
     /// The gRPC metadata, that is, the request headers.
-    pub metadata: HeaderMap,
+    pub(crate) metadata: HeaderMap,
     /// The client that made the call.
-    pub client: Rc<ClientConn>,
+    pub(crate) client: Rc<ClientConn>,
     /// The client's timeout, measured from the arrival of the call.
-    pub timeout: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
     /// Whether a unary call executes even while the audit log's queue is full. The call is still
     /// recorded afterwards.
     pub(crate) skips_audit_wait: bool,
@@ -224,13 +224,13 @@ impl RpcCall {
     }
 
     /// Returns whether the call must fail while there is no leader (`hasleader: true`).
-    pub fn requires_leader(&self) -> bool {
+    pub(crate) fn requires_leader(&self) -> bool {
         self.metadata.get("hasleader").is_some_and(|value| value == "true")
     }
 
     /// Returns the auth token from the `token` or `authorization` header, without any `Bearer `
     /// prefix. A non-ASCII value is treated as an empty token, which matches no user.
-    pub fn token(&self) -> Option<&str> {
+    pub(crate) fn token(&self) -> Option<&str> {
         let value = self.metadata.get("token").or_else(|| self.metadata.get("authorization"))?;
         let token = value.to_str().unwrap_or_default();
         Some(token.strip_prefix("Bearer ").unwrap_or(token))
@@ -238,7 +238,7 @@ impl RpcCall {
 
     /// Returns the common name of the client certificate. Calls through the JSON gateway have
     /// none, because the certificate may belong to a proxy (CVE-2018-16886).
-    pub fn common_name(&self) -> Option<&str> {
+    pub(crate) fn common_name(&self) -> Option<&str> {
         if self.metadata.contains_key("grpcgateway-accept") {
             return None;
         }
@@ -250,7 +250,7 @@ impl RpcCall {
     ///
     /// # Errors
     /// Returns `etcdserver: invalid client api version` if the header is not UTF-8.
-    pub fn client_api_version(&self) -> Result<&str, Status> {
+    pub(crate) fn client_api_version(&self) -> Result<&str, Status> {
         let Some(value) = self.metadata.get("client-api-version") else { return Ok("unknown") };
         std::str::from_utf8(value.as_bytes())
             .map_err(|_| errors::INVALID_CLIENT_API_VERSION.status())

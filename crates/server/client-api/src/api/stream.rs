@@ -17,7 +17,7 @@ use mainstay_grpc::Status;
 use mainstay_watch::MessageTail;
 
 /// The request messages of a call, in order.
-pub trait RequestMessages: 'static {
+pub(crate) trait RequestMessages: 'static {
     /// Returns the next message, or `None` once the client has closed its side. The call itself
     /// continues after that. An error ends the call, and the handler must return it.
     ///
@@ -46,7 +46,7 @@ impl<R: RequestMessages> RequestMessages for Box<R> {
 }
 
 /// Destination for the responses of a call.
-pub trait ResponseSink: 'static {
+pub(crate) trait ResponseSink: 'static {
     /// Sends one message in two parts, such as a per-watcher head and events shared by many
     /// watchers. Neither part is copied here. Completes immediately while the client has fewer than
     /// [`STREAM_UNSENT_BYTES_MAX`](mainstay_types::limits::STREAM_UNSENT_BYTES_MAX) unread bytes.

@@ -10,7 +10,7 @@ use mainstay_proto::etcdserverpb as pb;
 use crate::api::IntoStatus;
 
 /// A request that its caller is allowed to make.
-pub struct Authorized<T> {
+pub(crate) struct Authorized<T> {
     request: T,
     identity: AuthInfo,
     /// Whether authentication was enabled when the request was checked.
@@ -45,12 +45,12 @@ impl<T> Authorized<T> {
     }
 
     /// Returns the identity that is recorded in the request's log entry.
-    pub fn identity(&self) -> &AuthInfo {
+    pub(crate) fn identity(&self) -> &AuthInfo {
         &self.identity
     }
 
     /// Returns the request and its identity.
-    pub fn into_parts(self) -> (T, AuthInfo) {
+    pub(crate) fn into_parts(self) -> (T, AuthInfo) {
         (self.request, self.identity)
     }
 
@@ -58,7 +58,7 @@ impl<T> Authorized<T> {
     ///
     /// # Errors
     /// Fails if authentication was enabled, or users or roles changed, since the first check.
-    pub fn recheck(
+    pub(crate) fn recheck(
         &self,
         is_auth_enabled: bool,
         current_auth_revision: impl FnOnce() -> u64,
@@ -94,7 +94,7 @@ impl Authorized<pb::RangeRequest> {
 }
 
 /// Marks requests that only root may make. Any request derived from one is authorized as well.
-pub trait RootOnlyRequest {}
+pub(crate) trait RootOnlyRequest {}
 
 impl<T: RootOnlyRequest> Authorized<T> {
     /// Authorizes `request`, which is derived from this one, under the same identity.

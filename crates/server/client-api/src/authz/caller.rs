@@ -9,7 +9,7 @@ use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Status, errors};
 
 use crate::api::{IntoStatus, RpcCall};
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 
 /// Initial interval for polling whether this member has applied a token's login entry. The
 /// interval doubles up to the maximum, so that a token with a forged index costs little.
@@ -69,7 +69,7 @@ impl Caller {
     /// # Errors
     /// Fails if the caller is anonymous and authentication is now enabled, or if the token's user
     /// was deleted or changed its password.
-    pub(crate) fn refresh<M: MemberApi>(&self, member: &M) -> Result<Caller, Status> {
+    pub(crate) fn refresh(&self, member: &LocalMember) -> Result<Caller, Status> {
         if !member.auth_enabled() {
             return Ok(self.clone());
         }
@@ -92,13 +92,13 @@ impl Caller {
     }
 
     /// Returns the result of [`Caller::refresh`] if it has a newer auth revision.
-    pub(super) fn refresh_if_outdated<M: MemberApi>(&self, member: &M) -> Option<Caller> {
+    pub(super) fn refresh_if_outdated(&self, member: &LocalMember) -> Option<Caller> {
         self.refresh(member).ok().filter(|caller| caller.identity.revision > self.identity.revision)
     }
 
     /// Like [`Caller::refresh`], but for an open stream: even a token that contains its own auth
     /// revision is advanced to the current one.
-    pub(super) fn refresh_for_stream<M: MemberApi>(&self, member: &M) -> Result<Caller, Status> {
+    pub(super) fn refresh_for_stream(&self, member: &LocalMember) -> Result<Caller, Status> {
         let mut caller = self.clone();
         if let Credential::Token { has_auth_revision, .. } = &mut caller.credential {
             *has_auth_revision = false;
@@ -117,7 +117,7 @@ impl Caller {
 }
 
 /// Returns whether the call's token shows that this member lags in a way that would fail the call.
-pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
+pub(super) fn must_catch_up(member: &LocalMember, call: &RpcCall) -> bool {
     let Some(token) = call.token() else { return false };
     let rpc = call.method.rpc;
 
@@ -125,7 +125,7 @@ pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
         // Enabling auth does not increment the auth revision, so a JWT with this member's revision
         // may already be newer. Older JWTs have a lower one, because disabling auth increments it.
         let is_token_newer = parse_token_log_index(token)
-            .is_some_and(|index| index > member.raft_status().applied_index.0)
+            .is_some_and(|index| index > member.raft_status().applied.0)
             || member
                 .jwt_auth_revision(token)
                 .is_some_and(|revision| revision >= member.auth().revision());
@@ -146,18 +146,16 @@ pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
 }
 
 /// Identifies the caller by its token, or by its certificate if it has no token.
-pub(super) async fn identify<M: MemberApi>(member: &M, call: &RpcCall) -> Result<Caller, Status> {
+pub(super) async fn identify(member: &LocalMember, call: &RpcCall) -> Result<Caller, Status> {
     if let Some(token) = call.token()
         && let Some(index) = parse_token_log_index(token).filter(|_| member.has_simple_tokens())
     {
         // A simple token contains the Raft index that precedes its login entry. This member may not
         // have applied that entry yet.
-        let timeout = member.settings().request_timeout;
+        let timeout = member.request_timeout();
         let wait_for_login = async {
             let mut interval = LOGIN_POLL_INTERVAL_MIN;
-            while member.raft_status().applied_index.0 <= index
-                && member.token_owner(token).is_none()
-            {
+            while member.raft_status().applied.0 <= index && member.token_owner(token).is_none() {
                 tokio::time::sleep(interval).await;
                 interval = (interval * 2).min(LOGIN_POLL_INTERVAL_MAX);
             }
@@ -178,7 +176,7 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &RpcCall) -> Result
 }
 
 /// Like [`identify`], but does not wait for a token that this member may not know yet.
-pub(super) fn identify_now<M: MemberApi>(member: &M, call: &RpcCall) -> Result<Caller, Status> {
+pub(super) fn identify_now(member: &LocalMember, call: &RpcCall) -> Result<Caller, Status> {
     if let Some(token) = call.token() {
         return identify_by_token(member, token);
     }
@@ -193,7 +191,7 @@ pub(super) fn identify_now<M: MemberApi>(member: &M, call: &RpcCall) -> Result<C
     })
 }
 
-pub(crate) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, Status> {
+pub(crate) fn identify_by_token(member: &LocalMember, token: &str) -> Result<Caller, Status> {
     let reject_token = || {
         tracing::warn!("token-fingerprint" = token_fingerprint(token), "invalid auth token");
         errors::INVALID_AUTH_TOKEN.status()

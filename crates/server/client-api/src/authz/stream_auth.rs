@@ -15,11 +15,36 @@ use super::auth_changes::AuthChanges;
 use super::{Authorized, Caller, authorize_now, caller};
 use crate::api::{IntoStatus, RpcCall};
 use crate::audit;
-use crate::member::{MemberApi, WatchAuthorizer};
+use crate::local_member::LocalMember;
+
+/// Authorizes the watchers of one stream.
+pub(crate) trait WatchAuthorizer: 'static {
+    /// Checks whether a watcher may be created.
+    ///
+    /// # Errors
+    /// Returns the cancel reason for the client if access is denied.
+    fn authorize(
+        &mut self,
+        create: pb::WatchCreateRequest,
+    ) -> Result<Authorized<pb::WatchCreateRequest>, Cow<'static, str>>;
+
+    /// Returns `Ready` when users or roles have changed, after which every watcher must be checked
+    /// again. An error closes the stream.
+    fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>>;
+
+    /// Checks whether an existing watcher may still see its range.
+    ///
+    /// # Errors
+    /// Returns the cancel reason for the client if access is denied.
+    fn recheck(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Cow<'static, str>>;
+
+    /// Returns the name and memory budget of the stream's client.
+    fn client(&self) -> WatchClient;
+}
 
 /// Authentication state of a Watch or LeaseKeepAlive stream, which carries many requests.
-pub(crate) struct StreamAuth<M> {
-    member: M,
+pub(crate) struct StreamAuth {
+    member: LocalMember,
     call: Box<RpcCall>,
     caller: Caller,
     changes: AuthChanges,
@@ -27,15 +52,15 @@ pub(crate) struct StreamAuth<M> {
     client_name: Arc<str>,
 }
 
-impl<M: MemberApi> StreamAuth<M> {
+impl StreamAuth {
     /// Creates the state for an authenticated call. `client_name` is used in Insight reports.
     pub(crate) fn new(
-        member: M,
+        member: LocalMember,
         call: Box<RpcCall>,
         caller: Caller,
         client_name: Arc<str>,
         audit_log: Option<AuditLog>,
-    ) -> StreamAuth<M> {
+    ) -> StreamAuth {
         let changes = AuthChanges::new(member.auth_changes());
         StreamAuth { member, call, caller, changes, audit_log, client_name }
     }
@@ -91,7 +116,7 @@ impl<M: MemberApi> StreamAuth<M> {
     }
 }
 
-impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
+impl WatchAuthorizer for StreamAuth {
     fn authorize(
         &mut self,
         create: pb::WatchCreateRequest,
@@ -142,8 +167,8 @@ pub(crate) fn cancel_reason(status: &Status) -> Cow<'static, str> {
 }
 
 /// Waits until an auth change revokes the caller's access, and returns the resulting error.
-pub(crate) async fn wait_for_access_loss<M: MemberApi>(
-    member: M,
+pub(crate) async fn wait_for_access_loss(
+    member: LocalMember,
     caller: Caller,
     check_access: impl Fn(&Caller) -> Result<(), AuthError>,
 ) -> Status {

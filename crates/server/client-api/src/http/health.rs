@@ -15,7 +15,7 @@ use super::response::{
 };
 use crate::authz::Authorized;
 use crate::grpc::ResponseBody;
-use crate::member::{DISK_FULL_MESSAGE, MemberApi};
+use crate::local_member::{DISK_FULL_MESSAGE, LocalMember};
 use crate::metrics::health::{PROBE_ENDPOINTS, ProbeCheck};
 
 /// Name of the check for stuck threads. Upstream has no such check, so responses list it only when
@@ -27,8 +27,8 @@ const DISK_SPACE_CHECK: &str = "disk_space";
 const STARTED_CHECK: &str = "started";
 
 /// Serves a health endpoint. Returns `None` for other paths.
-pub(super) async fn handle<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+pub(super) async fn handle(
+    http: &HttpEndpoints,
     request: &HttpRequest,
 ) -> Option<Response<ResponseBody>> {
     let path = request.path();
@@ -93,7 +93,7 @@ pub(super) async fn handle<M: MemberApi>(
 
 /// Returns a failure reason if a full disk makes the member unready. A member that the cluster
 /// needs stays ready, as it does during a NOSPACE alarm, so that deletions can still reach it.
-fn diagnose_full_disk<M: MemberApi>(member: &M, is_liveness_probe: bool) -> Option<String> {
+fn diagnose_full_disk(member: &LocalMember, is_liveness_probe: bool) -> Option<String> {
     let is_disk_full = member.disk_state() == DiskState::FullAndNotNeeded;
     let is_failing = !is_liveness_probe && is_disk_full;
     is_failing.then(|| DISK_FULL_MESSAGE.to_owned())
@@ -101,17 +101,14 @@ fn diagnose_full_disk<M: MemberApi>(member: &M, is_liveness_probe: bool) -> Opti
 
 /// Returns a readiness failure reason until the member accepts clients, since startup may still
 /// fail, for example in the initial corruption check.
-fn diagnose_startup<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    is_liveness_probe: bool,
-) -> Option<String> {
+fn diagnose_startup(http: &HttpEndpoints, is_liveness_probe: bool) -> Option<String> {
     let is_failing = !is_liveness_probe && !*http.accepts_clients.borrow();
     is_failing.then(|| "this member does not accept clients yet".to_owned())
 }
 
 /// Returns a failure reason that lists the stuck threads, if any. A liveness probe fails only after
 /// a minute, because most stalls resolve themselves.
-fn diagnose_stuck_threads<M: MemberApi>(member: &M, is_liveness_probe: bool) -> Option<String> {
+fn diagnose_stuck_threads(member: &LocalMember, is_liveness_probe: bool) -> Option<String> {
     let stuck_threads = member.stats().stuck.load();
     let is_failing = if is_liveness_probe {
         stuck_threads.fails_liveness
@@ -121,8 +118,8 @@ fn diagnose_stuck_threads<M: MemberApi>(member: &M, is_liveness_probe: bool) -> 
     is_failing.then(|| format!("stuck threads: {}", stuck_threads.names.join(", ")))
 }
 
-async fn run_checks<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+async fn run_checks(
+    http: &HttpEndpoints,
     request: &HttpRequest,
     endpoint_index: usize,
     check_indices: &[usize],
@@ -174,17 +171,17 @@ enum HealthCheckError {
     Call(#[from] Status),
 }
 
-async fn run_check<M: MemberApi>(member: &M, check: ProbeCheck) -> Result<(), HealthCheckError> {
+async fn run_check(member: &LocalMember, check: ProbeCheck) -> Result<(), HealthCheckError> {
     match check {
         ProbeCheck::DataCorruption => {
-            let alarms = member.alarms().await?;
+            let alarms = member.alarms();
             let is_corrupt = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
             if is_corrupt { Err(HealthCheckError::Corrupt) } else { Ok(()) }
         }
         ProbeCheck::SerializableRead => Ok(read_one_key(member, true).await?),
         ProbeCheck::LinearizableRead => Ok(read_one_key(member, false).await?),
         ProbeCheck::NonLearner => {
-            if member.raft_status().is_learner {
+            if member.is_learner() {
                 Err(HealthCheckError::Learner)
             } else {
                 Ok(())
@@ -194,7 +191,7 @@ async fn run_check<M: MemberApi>(member: &M, check: ProbeCheck) -> Result<(), He
 }
 
 /// Reads one key, as a client would.
-async fn read_one_key<M: MemberApi>(member: &M, is_serializable: bool) -> Result<(), Status> {
+async fn read_one_key(member: &LocalMember, is_serializable: bool) -> Result<(), Status> {
     let read_future = async {
         if !is_serializable {
             member.read_barrier().await?;
@@ -214,17 +211,14 @@ async fn read_one_key<M: MemberApi>(member: &M, is_serializable: bool) -> Result
         member.range(&Authorized::from_member(request)).map(drop)
     };
 
-    let timeout = member.settings().request_timeout;
+    let timeout = member.request_timeout();
     match tokio::time::timeout(timeout, read_future).await {
         Ok(result) => result,
         Err(_) => Err(errors::TIMEOUT.status()),
     }
 }
 
-async fn handle_health<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    request: &HttpRequest,
-) -> Response<ResponseBody> {
+async fn handle_health(http: &HttpEndpoints, request: &HttpRequest) -> Response<ResponseBody> {
     let counters = &http.registry.health;
     match find_health_problem(http, request).await {
         None => {
@@ -242,19 +236,12 @@ async fn handle_health<M: MemberApi>(
 }
 
 /// Returns the reason why the member is unhealthy, or `None` if it is healthy.
-async fn find_health_problem<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    request: &HttpRequest,
-) -> Option<String> {
+async fn find_health_problem(http: &HttpEndpoints, request: &HttpRequest) -> Option<String> {
     let member = &http.member;
     let excluded_names: Vec<String> = request.query("exclude").collect();
     let is_serializable = request.query("serializable").next().is_some_and(|value| value == "true");
 
-    let alarms = match member.alarms().await {
-        Ok(alarms) => alarms,
-        Err(status) => return Some(format!("RANGE ERROR:{}", status.message)),
-    };
-    for alarm in alarms {
+    for alarm in member.alarms() {
         let name = match alarm.alarm() {
             AlarmType::Nospace => "NOSPACE",
             AlarmType::Corrupt => "CORRUPT",

@@ -24,16 +24,12 @@ use super::time::{format_rfc3339, unix_time_now};
 use super::{HttpEndpoints, handle_version};
 use crate::authz::{self, Authorized};
 use crate::grpc::ResponseBody;
-use crate::member::MemberApi;
 use crate::services::forward_to_leader;
 
 const PROMOTE_PATH_PREFIX: &str = "/members/promote/";
 
 /// Routes a request that arrived on a peer listener.
-pub(super) async fn handle<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    request: HttpRequest,
-) -> Response<ResponseBody> {
+pub(super) async fn handle(http: &HttpEndpoints, request: HttpRequest) -> Response<ResponseBody> {
     match request.path() {
         "/version" => handle_version(http, &request),
         "/members" => handle_members(http, &request),
@@ -68,10 +64,7 @@ impl HttpRequest {
     }
 }
 
-fn handle_members<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    request: &HttpRequest,
-) -> Response<ResponseBody> {
+fn handle_members(http: &HttpEndpoints, request: &HttpRequest) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
@@ -103,10 +96,7 @@ fn reject_unless_post(request: &HttpRequest) -> Option<Response<ResponseBody>> {
     Some(plain_text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"))
 }
 
-async fn handle_promote<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    request: &HttpRequest,
-) -> Response<ResponseBody> {
+async fn handle_promote(http: &HttpEndpoints, request: &HttpRequest) -> Response<ResponseBody> {
     if let Some(mut refusal) = reject_unless_post(request) {
         refusal.headers_mut().insert(http::header::ALLOW, HeaderValue::from_static("POST"));
         return refusal;
@@ -176,10 +166,7 @@ fn hash_kv_request(revision: i64) -> Authorized<HashKvRequest> {
     Authorized::from_member(HashKvRequest { revision })
 }
 
-async fn handle_hash_kv<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    mut request: HttpRequest,
-) -> Response<ResponseBody> {
+async fn handle_hash_kv(http: &HttpEndpoints, mut request: HttpRequest) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(&request) {
         return refusal;
     }
@@ -191,7 +178,7 @@ async fn handle_hash_kv<M: MemberApi>(
         return plain_text_error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
 
-    let Ok(body) = request.read_body(http.member.settings().request_timeout).await else {
+    let Ok(body) = request.read_body(http.member.request_timeout()).await else {
         return plain_text_error(StatusCode::BAD_REQUEST, "error reading body");
     };
     let Some(revision) = parse_requested_revision(&body) else {
@@ -239,8 +226,8 @@ fn parse_requested_revision(body: &[u8]) -> Option<i64> {
     }
 }
 
-async fn handle_downgrade_enabled<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+async fn handle_downgrade_enabled(
+    http: &HttpEndpoints,
     request: &HttpRequest,
 ) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {

@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 
 use super::request::HttpRequest;
 use crate::grpc::{ResponseBody, ResponseFrame};
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 
 pub(super) const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 
@@ -49,8 +49,8 @@ pub(super) fn reject_unless_get(request: &HttpRequest) -> Option<Response<Respon
 }
 
 /// Adds the `X-Etcd-Cluster-ID` header to a response.
-pub(crate) fn with_cluster_id<M: MemberApi>(
-    member: &M,
+pub(crate) fn with_cluster_id(
+    member: &LocalMember,
     mut response: Response<ResponseBody>,
 ) -> Response<ResponseBody> {
     let cluster_id = member.identity().cluster.to_string();

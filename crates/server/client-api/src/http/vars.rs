@@ -7,13 +7,9 @@ use super::HttpEndpoints;
 use super::request::HttpRequest;
 use super::response::{ok_response, reject_unless_get};
 use crate::grpc::ResponseBody;
-use crate::member::MemberApi;
 use crate::metrics::process;
 
-pub(super) fn handle<M: MemberApi>(
-    http: &HttpEndpoints<M>,
-    request: &HttpRequest,
-) -> Response<ResponseBody> {
+pub(super) fn handle(http: &HttpEndpoints, request: &HttpRequest) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
@@ -29,10 +25,10 @@ pub(super) fn handle<M: MemberApi>(
         "id": member_id,
         "term": raft_status.term.0,
         "vote": "0",
-        "commit": raft_status.commit_index.0,
+        "commit": raft_status.committed.0,
         "lead": raft_status.leader.to_string(),
         "raftState": raft_state,
-        "applied": raft_status.applied_index.0,
+        "applied": raft_status.applied.0,
         "progress": {},
         "leadtransferee": "0",
     });

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore, StoredPassword};
+use mainstay_apply::{ApplyReply, AuthError, AuthRequest, AuthStore, StoredPassword};
 use mainstay_credentials::{
     ClientOrigin, JwtProvider, LoginAttempt, PasswordError, PasswordHasher,
     generate_simple_token_prefix, parse_bcrypt_cost, password_fingerprint, wall_clock,
@@ -17,7 +17,19 @@ use parking_lot::Mutex;
 
 use super::{LocalMember, unexpected_reply};
 use crate::api::IntoStatus;
-use crate::member::{MemberApi as _, TokenOwner};
+use crate::authz::Authorized;
+
+/// The user to whom a token was issued.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TokenOwner {
+    /// Name of the user.
+    pub(crate) user: String,
+    /// Auth revision at which the token was issued. `None` if the token does not contain one, in
+    /// which case it is valid at every revision.
+    pub(crate) revision: Option<u64>,
+    /// Whether a password change is known to invalidate the token. False for upstream's JWTs.
+    pub(crate) is_bound_to_password: bool,
+}
 
 /// The configuration and state for verifying passwords and issuing tokens.
 #[derive(Debug)]
@@ -60,12 +72,6 @@ impl LoginAuthenticator {
         LoginAuthenticator::new(BCRYPT_COST_DEFAULT, limits)
     }
 
-    /// Creates an authenticator with the lowest bcrypt cost and limits of its own.
-    #[cfg(test)]
-    pub(crate) fn for_tests() -> LoginAuthenticator {
-        LoginAuthenticator::new(4, ClientLimits::for_tests())
-    }
-
     /// Issues JWTs instead of simple tokens.
     #[must_use]
     pub fn with_jwt(self, jwt: Arc<JwtProvider>) -> LoginAuthenticator {
@@ -76,23 +82,6 @@ impl LoginAuthenticator {
     #[must_use]
     pub fn without_tokens(self) -> LoginAuthenticator {
         LoginAuthenticator { token_provider: TokenProvider::None, ..self }
-    }
-
-    pub(super) fn token_owner(&self, handle: &MemberHandle, token: &str) -> Option<TokenOwner> {
-        match &self.token_provider {
-            TokenProvider::Simple => {
-                let user = handle.authenticate_simple_token(token)?.as_ref().to_owned();
-                Some(TokenOwner { user, revision: None, is_bound_to_password: true })
-            }
-            TokenProvider::Jwt(jwt) => verify_jwt_owner(jwt, handle, token),
-            TokenProvider::None => None,
-        }
-    }
-
-    /// Returns the auth revision of a token with a valid signature.
-    pub(super) fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
-        let TokenProvider::Jwt(jwt) = &self.token_provider else { return None };
-        Some(jwt.verify(token, wall_clock()).ok()?.revision)
     }
 
     /// Returns the highest bcrypt cost of any user. Every failed login takes as long as a hash of
@@ -170,9 +159,32 @@ struct VerifiedLogin {
 }
 
 impl LocalMember {
+    /// Returns the owner of a token, or `None` if this member does not know the token or it is
+    /// invalid.
+    pub(crate) fn token_owner(&self, token: &str) -> Option<TokenOwner> {
+        match &self.login.token_provider {
+            TokenProvider::Simple => {
+                let user = self.handle.authenticate_simple_token(token)?.as_ref().to_owned();
+                Some(TokenOwner { user, revision: None, is_bound_to_password: true })
+            }
+            TokenProvider::Jwt(jwt) => verify_jwt_owner(jwt, &self.handle, token),
+            TokenProvider::None => None,
+        }
+    }
+
+    /// Returns the auth revision of a token with a valid signature.
+    pub(crate) fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
+        let TokenProvider::Jwt(jwt) = &self.login.token_provider else { return None };
+        Some(jwt.verify(token, wall_clock()).ok()?.revision)
+    }
+
     /// Logs a client in, in the same order as etcd: catch up with the leader, check the password,
     /// issue the token. If users or roles change meanwhile, the last two steps are repeated.
-    pub(super) async fn log_in(
+    /// `origin` identifies the client for rate limiting.
+    ///
+    /// # Errors
+    /// Fails if authentication is disabled, or the password is wrong or could not be checked.
+    pub(crate) async fn authenticate(
         &self,
         request: pb::AuthenticateRequest,
         origin: ClientOrigin,
@@ -284,28 +296,28 @@ impl LocalMember {
 
     /// Hashes the password, if the request contains one, and proposes the request.
     #[expect(clippy::too_many_lines, reason = "one match arm per auth request type")]
-    pub(super) async fn propose_auth(
+    pub(crate) async fn change_auth(
         &self,
-        auth_info: &AuthInfo,
-        request: AuthRequest,
+        request: Authorized<AuthRequest>,
     ) -> Result<ApplyReply, Status> {
+        let (request, auth_info) = request.into_parts();
         check_name_length(&request)?;
 
         let handle = &self.handle;
         let reply = match request {
             AuthRequest::Enable => {
                 handle
-                    .propose_as(auth_info, RequestField::AuthEnable, &pb::AuthEnableRequest {})
+                    .propose_as(&auth_info, RequestField::AuthEnable, &pb::AuthEnableRequest {})
                     .await
             }
             AuthRequest::Disable => {
                 handle
-                    .propose_as(auth_info, RequestField::AuthDisable, &pb::AuthDisableRequest {})
+                    .propose_as(&auth_info, RequestField::AuthDisable, &pb::AuthDisableRequest {})
                     .await
             }
             AuthRequest::Status => {
                 handle
-                    .propose_as(auth_info, RequestField::AuthStatus, &pb::AuthStatusRequest {})
+                    .propose_as(&auth_info, RequestField::AuthStatus, &pb::AuthStatusRequest {})
                     .await
             }
             AuthRequest::Authenticate(_) => Err(RequestError::Apply(AuthError::Failed.into())),
@@ -317,7 +329,7 @@ impl LocalMember {
                 } else {
                     self.hash_password(password).await?
                 };
-                handle.propose_as(auth_info, RequestField::AuthUserAdd, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthUserAdd, &request).await
             }
             AuthRequest::UserChangePassword(mut request) => {
                 let password = std::mem::take(&mut request.password);
@@ -325,44 +337,46 @@ impl LocalMember {
                 if !password.is_empty() {
                     request.hashed_password = self.hash_password(password).await?;
                 }
-                handle.propose_as(auth_info, RequestField::AuthUserChangePassword, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthUserChangePassword, &request).await
             }
             AuthRequest::UserDelete(request) => {
-                handle.propose_as(auth_info, RequestField::AuthUserDelete, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthUserDelete, &request).await
             }
             AuthRequest::UserGet(request) => {
-                handle.propose_as(auth_info, RequestField::AuthUserGet, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthUserGet, &request).await
             }
             AuthRequest::UserGrantRole(request) => {
-                handle.propose_as(auth_info, RequestField::AuthUserGrantRole, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthUserGrantRole, &request).await
             }
             AuthRequest::UserRevokeRole(request) => {
-                handle.propose_as(auth_info, RequestField::AuthUserRevokeRole, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthUserRevokeRole, &request).await
             }
             AuthRequest::UserList => {
                 handle
-                    .propose_as(auth_info, RequestField::AuthUserList, &pb::AuthUserListRequest {})
+                    .propose_as(&auth_info, RequestField::AuthUserList, &pb::AuthUserListRequest {})
                     .await
             }
             AuthRequest::RoleList => {
                 handle
-                    .propose_as(auth_info, RequestField::AuthRoleList, &pb::AuthRoleListRequest {})
+                    .propose_as(&auth_info, RequestField::AuthRoleList, &pb::AuthRoleListRequest {})
                     .await
             }
             AuthRequest::RoleAdd(request) => {
-                handle.propose_as(auth_info, RequestField::AuthRoleAdd, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthRoleAdd, &request).await
             }
             AuthRequest::RoleDelete(request) => {
-                handle.propose_as(auth_info, RequestField::AuthRoleDelete, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthRoleDelete, &request).await
             }
             AuthRequest::RoleGet(request) => {
-                handle.propose_as(auth_info, RequestField::AuthRoleGet, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthRoleGet, &request).await
             }
             AuthRequest::RoleGrantPermission(request) => {
-                handle.propose_as(auth_info, RequestField::AuthRoleGrantPermission, &request).await
+                handle.propose_as(&auth_info, RequestField::AuthRoleGrantPermission, &request).await
             }
             AuthRequest::RoleRevokePermission(request) => {
-                handle.propose_as(auth_info, RequestField::AuthRoleRevokePermission, &request).await
+                handle
+                    .propose_as(&auth_info, RequestField::AuthRoleRevokePermission, &request)
+                    .await
             }
         };
         reply.map_err(IntoStatus::into_status)

@@ -21,12 +21,12 @@ use mainstay_types::{ETCD_VERSION, MemberId};
 use super::grpc::MethodCounters;
 use super::{MetricsRegistry, process};
 use crate::authz::Authorized;
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 
 /// Returns all metric families.
-pub(super) fn collect_families<M: MemberApi>(
+pub(super) fn collect_families(
     registry: &MetricsRegistry,
-    member: &M,
+    member: &LocalMember,
     alarms: &[AlarmMember],
 ) -> MetricsTable {
     let mut table = MetricsTable::default();
@@ -54,7 +54,7 @@ pub(super) fn collect_families<M: MemberApi>(
     table
 }
 
-fn report_server<M: MemberApi>(table: &mut MetricsTable, member: &M) {
+fn report_server(table: &mut MetricsTable, member: &LocalMember) {
     let raft_status = member.raft_status();
     let sizes = member.sizes();
     let stats = member.stats();
@@ -74,7 +74,7 @@ fn report_server<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     table.gauge(
         "etcd_server_is_learner",
         "Whether this member is a learner.",
-        bool_to_gauge(raft_status.is_learner),
+        bool_to_gauge(member.is_learner()),
     );
     table.counter(
         "etcd_server_leader_changes_seen_total",
@@ -96,7 +96,7 @@ fn report_server<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     report_build_info(table, member);
 }
 
-fn report_proposals<M: MemberApi>(table: &mut MetricsTable, member: &M) {
+fn report_proposals(table: &mut MetricsTable, member: &LocalMember) {
     let raft_status = member.raft_status();
     let sizes = member.sizes();
     let stats = member.stats();
@@ -104,12 +104,12 @@ fn report_proposals<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     table.gauge(
         "etcd_server_proposals_committed_total",
         "Index of the last committed entry.",
-        raft_status.commit_index.0 as f64,
+        raft_status.committed.0 as f64,
     );
     table.gauge(
         "etcd_server_proposals_applied_total",
         "Index of the last applied entry.",
-        raft_status.applied_index.0 as f64,
+        raft_status.applied.0 as f64,
     );
     table.gauge(
         "mainstay_raft_round_interval_seconds",
@@ -128,8 +128,8 @@ fn report_proposals<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     );
 }
 
-fn report_disk_space<M: MemberApi>(table: &mut MetricsTable, member: &M) {
-    let quota_bytes = member.settings().quota_bytes.unwrap_or(0) as f64;
+fn report_disk_space(table: &mut MetricsTable, member: &LocalMember) {
+    let quota_bytes = member.quota_bytes().unwrap_or(0) as f64;
     table.gauge("etcd_server_quota_backend_bytes", "Quota of the backend in bytes.", quota_bytes);
 
     let sizes = member.sizes();
@@ -151,7 +151,7 @@ fn report_disk_space<M: MemberApi>(table: &mut MetricsTable, member: &M) {
 }
 
 /// Reports the bytes queued for the database file, stuck threads, and panics that were caught.
-fn report_internal_health<M: MemberApi>(table: &mut MetricsTable, member: &M) {
+fn report_internal_health(table: &mut MetricsTable, member: &LocalMember) {
     let sizes = member.sizes();
     table.gauge(
         "mainstay_db_pending_bytes",
@@ -203,10 +203,10 @@ fn report_certificates(table: &mut MetricsTable, expiry: &TlsExpiryTracker) {
 }
 
 /// Reports usage for each `--prefix-quota`. Only configured prefixes become labels.
-fn report_prefix_quotas<M: MemberApi>(
+fn report_prefix_quotas(
     table: &mut MetricsTable,
     registry: &MetricsRegistry,
-    member: &M,
+    member: &LocalMember,
 ) {
     let quotas = registry.insight.settings.prefix_quotas();
     if quotas.is_empty() {
@@ -262,7 +262,7 @@ fn report_audit_log(table: &mut MetricsTable, registry: &MetricsRegistry) {
     );
 }
 
-fn report_build_info<M: MemberApi>(table: &mut MetricsTable, member: &M) {
+fn report_build_info(table: &mut MetricsTable, member: &LocalMember) {
     let version = ETCD_VERSION.to_string();
     table.info(
         "etcd_server_version",
@@ -371,7 +371,7 @@ fn report_apply_durations(table: &mut MetricsTable, stats: &Stats) {
     );
 }
 
-fn report_mvcc<M: MemberApi>(table: &mut MetricsTable, member: &M) {
+fn report_mvcc(table: &mut MetricsTable, member: &LocalMember) {
     let sizes = member.sizes();
     table.gauge(
         "etcd_mvcc_db_total_size_in_bytes",

@@ -37,7 +37,6 @@ use crate::api::ClientConn;
 use crate::grpc::{self, ResponseBody};
 use crate::http::request::HttpRequest;
 use crate::http::upgrade::UpgradeSlot;
-use crate::member::MemberApi;
 
 /// Time limit for sending the last bytes to a client.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +48,7 @@ const REFUSED_CONNECTION_LINGER: Duration = Duration::from_secs(1);
 const SPARE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves a connection until it closes or the client's certificate is revoked.
-pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: AcceptedConnection) {
+pub(crate) async fn serve(shard: Rc<ShardContext>, accepted: AcceptedConnection) {
     let AcceptedConnection {
         mut io,
         protocol,
@@ -94,8 +93,8 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
     drop(permit);
 }
 
-async fn run_protocol<M: MemberApi>(
-    context: Rc<ConnectionContext<M>>,
+async fn run_protocol(
+    context: Rc<ConnectionContext>,
     protocol: DetectedProtocol,
     io: ClientStream,
 ) {
@@ -110,10 +109,7 @@ async fn run_protocol<M: MemberApi>(
     }
 }
 
-async fn run_http2<M: MemberApi>(
-    context: Rc<ConnectionContext<M>>,
-    io: ClientStream,
-) -> hyper::Result<()> {
+async fn run_http2(context: Rc<ConnectionContext>, io: ClientStream) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
     let memory_budget = context.admission.client().budget();
     let builder = http2_builder(&context.shard, memory_budget);
@@ -173,10 +169,7 @@ fn is_rejection_by_server(error: &hyper::Error) -> bool {
 }
 
 /// Serves HTTP/1, followed by the upgraded protocol if a request has switched to one.
-async fn run_http1<M: MemberApi>(
-    context: Rc<ConnectionContext<M>>,
-    io: ClientStream,
-) -> hyper::Result<()> {
+async fn run_http1(context: Rc<ConnectionContext>, io: ClientStream) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
     let upgrade = UpgradeSlot::default();
     let upgrade_slot = upgrade.clone();
@@ -220,8 +213,8 @@ async fn run_http1<M: MemberApi>(
 }
 
 /// State that all requests of a connection share.
-struct ConnectionContext<M> {
-    shard: Rc<ShardContext<M>>,
+struct ConnectionContext {
+    shard: Rc<ShardContext>,
     listener: ListenerKind,
     client: Rc<ClientConn>,
     admission: Rc<ConnectionAdmission>,
@@ -231,7 +224,7 @@ struct ConnectionContext<M> {
     calls: InFlightCount,
 }
 
-impl<M: MemberApi> ConnectionContext<M> {
+impl ConnectionContext {
     /// Marks a client with a valid token as trusted before its request body is read. While
     /// authentication is disabled, a client must instead send a complete request.
     fn trust_if_token_is_valid(&self, headers: &HeaderMap) {
@@ -266,8 +259,8 @@ impl<M: MemberApi> ConnectionContext<M> {
     }
 }
 
-async fn handle_http2_request<M: MemberApi>(
-    context: Rc<ConnectionContext<M>>,
+async fn handle_http2_request(
+    context: Rc<ConnectionContext>,
     request: Request<Incoming>,
 ) -> Result<Response<TrackedResponse<ResponseBody>>, Infallible> {
     let grants_trust_on_success = context.begin_request(request.headers());
@@ -320,8 +313,8 @@ async fn handle_http2_request<M: MemberApi>(
 }
 
 /// Handles a non-gRPC request, which may have arrived over HTTP/1 or HTTP/2.
-async fn handle_http_request<M: MemberApi>(
-    context: Rc<ConnectionContext<M>>,
+async fn handle_http_request(
+    context: Rc<ConnectionContext>,
     upgrade: Option<UpgradeSlot>,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
@@ -345,8 +338,8 @@ async fn handle_http_request<M: MemberApi>(
     Ok(response)
 }
 
-async fn route_http_request<M: MemberApi>(
-    context: &ConnectionContext<M>,
+async fn route_http_request(
+    context: &ConnectionContext,
     upgrade: Option<UpgradeSlot>,
     request: Request<Incoming>,
     unread_body: &UnreadBody,
@@ -371,10 +364,7 @@ async fn route_http_request<M: MemberApi>(
     crate::http::handle(&context.shard.http, request).await
 }
 
-fn http2_builder<M: MemberApi>(
-    shard: &ShardContext<M>,
-    budget: &MemoryBudget,
-) -> http2::Builder<LocalExecutor> {
+fn http2_builder(shard: &ShardContext, budget: &MemoryBudget) -> http2::Builder<LocalExecutor> {
     let mut builder = http2::Builder::new(LocalExecutor);
     let keepalive = shard.keepalive;
     configure_http2_limits(&mut builder, budget, shard.max_concurrent_streams);

@@ -32,7 +32,7 @@ use crate::api::BuildPermits;
 use crate::audit::HandshakeRefusalRecorder;
 use crate::gateway::Gateway;
 use crate::http::{HttpAccessPolicy, HttpEndpoints};
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 use crate::metrics::grpc::GrpcCounters;
 use crate::metrics::{FeatureGateStatus, MetricsRegistry, process};
 use crate::services::Services;
@@ -189,9 +189,9 @@ impl BoundListeners {
 }
 
 /// A server whose listeners are bound, but which has not started serving yet.
-pub struct ApiServer<M> {
+pub struct ApiServer {
     config: ServerConfig,
-    member: M,
+    member: LocalMember,
     listeners: Arc<[ServerListener]>,
     raft: Option<Arc<dyn RaftHttpHandler>>,
     network: Arc<NetworkStats>,
@@ -200,17 +200,17 @@ pub struct ApiServer<M> {
     accepts_clients: watch::Receiver<bool>,
 }
 
-impl<M: MemberApi> ApiServer<M> {
+impl ApiServer {
     /// Binds every listener. Incoming connections queue up until the server starts serving.
     ///
     /// # Errors
     /// Fails for the same reasons as [`BoundListeners::bind`].
-    pub fn bind(config: ServerConfig, member: M) -> Result<ApiServer<M>, BindError> {
+    pub fn bind(config: ServerConfig, member: LocalMember) -> Result<ApiServer, BindError> {
         Ok(ApiServer::new(BoundListeners::bind(config)?, member))
     }
 
     /// Creates a server for `member` with listeners that are already bound.
-    pub fn new(bound_listeners: BoundListeners, member: M) -> ApiServer<M> {
+    pub fn new(bound_listeners: BoundListeners, member: LocalMember) -> ApiServer {
         let BoundListeners { config, listeners } = bound_listeners;
         let (_, accepts_clients) = watch::channel(true);
         ApiServer {
@@ -227,25 +227,25 @@ impl<M: MemberApi> ApiServer<M> {
     /// Delays accepting clients until `is_ready` becomes true, leaving them in the listen backlog.
     /// The metrics listeners are served immediately.
     #[must_use]
-    pub fn accept_clients_when(self, is_ready: watch::Receiver<bool>) -> ApiServer<M> {
+    pub fn accept_clients_when(self, is_ready: watch::Receiver<bool>) -> ApiServer {
         ApiServer { accepts_clients: is_ready, ..self }
     }
 
     /// Records all calls in `audit_log`.
     #[must_use]
-    pub fn with_audit(self, audit_log: Option<AuditLog>) -> ApiServer<M> {
+    pub fn with_audit(self, audit_log: Option<AuditLog>) -> ApiServer {
         ApiServer { audit_log, ..self }
     }
 
     /// Sets the handler for Raft transport requests on the peer listeners.
     #[must_use]
-    pub fn with_raft(self, raft: Arc<dyn RaftHttpHandler>) -> ApiServer<M> {
+    pub fn with_raft(self, raft: Arc<dyn RaftHttpHandler>) -> ApiServer {
         ApiServer { raft: Some(raft), ..self }
     }
 
     /// Exports the peer statistics in `network` as metrics.
     #[must_use]
-    pub fn with_network(self, network: Arc<NetworkStats>) -> ApiServer<M> {
+    pub fn with_network(self, network: Arc<NetworkStats>) -> ApiServer {
         ApiServer { network, ..self }
     }
 
@@ -324,7 +324,7 @@ impl<M: MemberApi> ApiServer<M> {
     fn prepare_shards(
         &self,
         shard_count: usize,
-    ) -> io::Result<(RunningServer, Vec<(Shard, impl FnOnce() -> ShardContext<M> + Send + use<M>)>)>
+    ) -> io::Result<(RunningServer, Vec<(Shard, impl FnOnce() -> ShardContext + Send + use<>)>)>
     {
         let registry = Arc::new(MetricsRegistry::new(
             shard_count,
@@ -440,7 +440,7 @@ impl<M: MemberApi> ApiServer<M> {
         shutdown: &ShutdownSignal,
         permits: &BuildPermits,
         shard_index: usize,
-    ) -> impl FnOnce() -> ShardContext<M> + Send + use<M> {
+    ) -> impl FnOnce() -> ShardContext + Send + use<> {
         let registry = Arc::clone(registry);
         let access_policy = Arc::clone(access_policy);
         let member = self.member.clone();
@@ -494,7 +494,7 @@ impl<M: MemberApi> ApiServer<M> {
 
     /// Returns the maximum length of a request message in bytes.
     fn max_message_bytes(&self) -> usize {
-        let max_bytes = self.member.settings().max_request_bytes + GRPC_OVERHEAD_BYTES;
+        let max_bytes = self.member.options().max_request_bytes + GRPC_OVERHEAD_BYTES;
         usize::try_from(max_bytes).unwrap_or(usize::MAX)
     }
 

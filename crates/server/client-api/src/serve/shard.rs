@@ -10,7 +10,6 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::connection;
 use super::shard_context::ShardContext;
-use crate::member::MemberApi;
 
 /// The channels over which a shard receives its connections and its shutdown grace period.
 pub(crate) struct Shard {
@@ -24,10 +23,7 @@ impl Shard {
     ///
     /// # Errors
     /// Fails if the Tokio runtime cannot be built.
-    pub(crate) fn run<M: MemberApi>(
-        self,
-        make_context: impl FnOnce() -> ShardContext<M>,
-    ) -> std::io::Result<()> {
+    pub(crate) fn run(self, make_context: impl FnOnce() -> ShardContext) -> std::io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let local_set = LocalSet::new();
         let shard_future =
@@ -37,7 +33,7 @@ impl Shard {
     }
 
     /// Serves connections until the server shuts down. Must run in a `LocalSet`.
-    pub(crate) async fn serve<M: MemberApi>(mut self, context: Rc<ShardContext<M>>) {
+    pub(crate) async fn serve(mut self, context: Rc<ShardContext>) {
         // The spawned tasks are dropped with the shard's `LocalSet`, after the last connection.
         let member = context.http.member.clone();
         threads::spawn_local(async move { member.run_on_shard().await });

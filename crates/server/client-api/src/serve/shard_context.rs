@@ -11,9 +11,9 @@ use crate::metrics::grpc::GrpcCounters;
 use crate::services::Services;
 
 /// Resources of a shard that its connections use.
-pub(crate) struct ShardContext<M> {
-    pub(crate) services: Services<M>,
-    pub(crate) http: HttpEndpoints<M>,
+pub(crate) struct ShardContext {
+    pub(crate) services: Services,
+    pub(crate) http: HttpEndpoints,
     pub(crate) counters: Rc<GrpcCounters>,
     /// Maximum length of one request message in bytes.
     pub(crate) max_message_bytes: usize,

@@ -12,7 +12,6 @@ use super::Services;
 use super::codec::{decode, encode};
 use crate::api::RpcCall;
 use crate::authz::Caller;
-use crate::member::MemberApi;
 
 /// Length of a bcrypt hash in base64, as a client may send it instead of a password.
 const ENCODED_HASH_BYTES: usize = 80;
@@ -31,7 +30,7 @@ macro_rules! encode_reply {
     };
 }
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     /// Serves all calls of the Auth service except `Authenticate`.
     pub(super) async fn serve_auth_call(
         &self,

@@ -13,11 +13,10 @@ use super::Services;
 use super::codec::{decode, encode};
 use crate::api::{IntoStatus, RpcCall};
 use crate::authz::{self, AccessRule, Authorized, Caller};
-use crate::member::MemberApi;
 use crate::services::forward_to_leader;
 use crate::services::peer_urls::normalize_peer_urls;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(super) async fn member_list(
         &self,
         caller: &Caller,
@@ -32,7 +31,7 @@ impl<M: MemberApi> Services<M> {
             request = self.authorize(&caller, *request).await?;
         }
 
-        let members = self.member().members(&request).await?;
+        let members = self.member().members(&request).iter().map(member_to_proto).collect();
         encode(out, &pb::MemberListResponse { header: self.header_without_revision(), members })
     }
 

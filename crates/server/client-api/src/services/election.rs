@@ -21,11 +21,10 @@ use super::internal_client::{
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
 use crate::api::{RequestMessages, ResponseSink, RpcCall, bytes_with_owner};
 use crate::grpc::Service;
-use crate::member::MemberApi;
 
 type OptionalHeader = Option<pb::ResponseHeader>;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(super) async fn campaign(
         &self,
         call: &RpcCall,

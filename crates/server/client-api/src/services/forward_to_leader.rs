@@ -15,7 +15,7 @@ use mainstay_types::{Index, LeaseId, MemberId};
 
 use crate::api::IntoStatus;
 use crate::authz::Authorized;
-use crate::member::{LeaderOnlyResult, MemberApi};
+use crate::local_member::{LeaderOnlyResult, LocalMember};
 
 /// Delay between attempts. etcd throttles lease renewals by the same interval.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,8 +28,8 @@ enum ForwardOutcome<T> {
 }
 
 /// Renews a lease. Returns its TTL in seconds, or `None` if the lease does not exist.
-pub(crate) async fn renew_lease<M: MemberApi>(
-    member: &M,
+pub(crate) async fn renew_lease(
+    member: &LocalMember,
     request: &Authorized<pb::LeaseKeepAliveRequest>,
 ) -> Result<Option<i64>, Status> {
     let lease = request.id;
@@ -46,8 +46,8 @@ pub(crate) async fn renew_lease<M: MemberApi>(
 
 /// Returns the TTLs of a lease and, if requested, its keys. A TTL of -1 means that the lease does
 /// not exist. The header is left empty.
-pub(crate) async fn lease_time_to_live<M: MemberApi>(
-    member: &M,
+pub(crate) async fn lease_time_to_live(
+    member: &LocalMember,
     request: &Authorized<pb::LeaseTimeToLiveRequest>,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let id = request.id;
@@ -81,13 +81,13 @@ pub(crate) async fn lease_time_to_live<M: MemberApi>(
 
 /// Waits until this member has applied all committed entries, so that a newly granted lease is
 /// visible. Fails on a deposed leader that has not yet heard from its successor.
-async fn wait_until_applied<M: MemberApi>(member: &M) -> Result<(), Status> {
+async fn wait_until_applied(member: &LocalMember) -> Result<(), Status> {
     member.read_barrier().await
 }
 
 /// Promotes a learner to a voter. Returns the members after the change.
-pub(crate) async fn promote<M: MemberApi>(
-    member: &M,
+pub(crate) async fn promote(
+    member: &LocalMember,
     request: &Authorized<pb::MemberPromoteRequest>,
     token: Option<&str>,
 ) -> Result<Vec<mainstay_membership::Member>, Status> {
@@ -118,8 +118,8 @@ pub(crate) async fn promote<M: MemberApi>(
 ///
 /// # Errors
 /// Fails if the learner is not eligible for promotion, or if the membership change fails.
-pub(crate) async fn promote_if_leader<M: MemberApi>(
-    member: &M,
+pub(crate) async fn promote_if_leader(
+    member: &LocalMember,
     request: &Authorized<pb::MemberPromoteRequest>,
 ) -> Result<LeaderOnlyResult<Vec<mainstay_membership::Member>>, Status> {
     let id = MemberId(request.id);
@@ -160,11 +160,7 @@ pub(crate) async fn promote_if_leader<M: MemberApi>(
 
 /// Returns the label for etcd's promotion failure metric, which uses the internal membership error
 /// rather than the message sent to clients.
-fn promotion_failure_label<'a, M: MemberApi>(
-    member: &M,
-    id: MemberId,
-    status: &'a Status,
-) -> &'a str {
+fn promotion_failure_label<'a>(member: &LocalMember, id: MemberId, status: &'a Status) -> &'a str {
     match &*status.message {
         message if message == errors::MEMBER_NOT_LEARNER.message => {
             "membership: can only promote a learner member"
@@ -187,14 +183,13 @@ fn log_refused_promotion(id: MemberId, progress: LearnerLogProgress, refusal: Re
 }
 
 /// Calls `serve_locally` if this member is the leader, or else sends `peer_call` to the leader.
-async fn forward_to_leader<M, T, F>(
-    member: &M,
+async fn forward_to_leader<T, F>(
+    member: &LocalMember,
     mut serve_locally: impl FnMut() -> F,
     peer_call: &PeerCall,
     mut handle_reply: impl FnMut(Result<PeerCallResponse, PeerCallError>) -> ForwardOutcome<T>,
 ) -> Result<T, Status>
 where
-    M: MemberApi,
     F: Future<Output = Result<LeaderOnlyResult<T>, Status>>,
 {
     let local_id = member.identity().member;
@@ -215,7 +210,7 @@ where
         }
     };
 
-    match tokio::time::timeout(member.settings().request_timeout, retry_loop).await {
+    match tokio::time::timeout(member.request_timeout(), retry_loop).await {
         Ok(result) => result,
         Err(_) if member.raft_status().leader == MemberId::NONE => Err(errors::NO_LEADER.status()),
         Err(_) => Err(errors::TIMEOUT.status()),
@@ -225,8 +220,8 @@ where
 /// Returns the response from `leader`, or `None` once another member has become the leader or no
 /// leader is known. If a renewal kept waiting for an unresponsive former leader, the new leader
 /// could expire the lease in the meantime.
-async fn call_until_leader_changes<M: MemberApi>(
-    member: &M,
+async fn call_until_leader_changes(
+    member: &LocalMember,
     leader: MemberId,
     peer_call: &PeerCall,
 ) -> Option<Result<PeerCallResponse, PeerCallError>> {

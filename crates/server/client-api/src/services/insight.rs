@@ -15,9 +15,9 @@ use mainstay_types::limits::INSIGHT_ROWS_MAX;
 use super::Services;
 use super::codec::{decode, encode};
 use crate::authz::{AccessRule, Authorized, Caller};
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     /// Serves an Insight call. A panic fails only that call.
     pub(super) async fn serve_insight_call(
         &self,
@@ -54,7 +54,7 @@ impl<M: MemberApi> Services<M> {
                     self.decode_and_authorize::<pb::HistoryRequest>(caller, request).await?;
                 let key_index = self.member().key_index(&request);
                 let compact_revision = self.member().sizes().compact_revision;
-                self.recheck(&request)?;
+                self.member().recheck(&request)?;
                 encode(
                     out,
                     &mainstay_insight::list_key_history(&key_index, compact_revision, &request),
@@ -122,7 +122,7 @@ impl<M: MemberApi> Services<M> {
         let scan_index =
             move || catch_panic(|| (build_report(&member.key_index(&request), &request), request));
         let (response, request) = self.run_report_in_background(scan_index).await??;
-        self.recheck(&request)?;
+        self.member().recheck(&request)?;
         Ok(response)
     }
 
@@ -139,7 +139,9 @@ impl<M: MemberApi> Services<M> {
         read: impl FnOnce(&ActivityHistory) -> R + Send + 'static,
     ) -> Result<R, Status> {
         let insight = Arc::clone(&self.0.insight);
-        let job = move |_: &M| catch_panic(|| insight.lock_history().map(|history| read(&history)));
+        let job = move |_: &LocalMember| {
+            catch_panic(|| insight.lock_history().map(|history| read(&history)))
+        };
         let report = self.member().run_on_read_pool(job).await??;
         report.ok_or_else(|| Status::new(Code::Unavailable, "mainstay: the insight thread is busy"))
     }
@@ -152,7 +154,7 @@ impl<M: MemberApi> Services<M> {
             .read_activity_history(move |history| history.activity(&request, unix_now_ms()))
             .await?;
 
-        let all_metrics = self.registry().render(self.member()).await;
+        let all_metrics = self.registry().render(self.member());
         // Omit comments and the per-method gRPC counters, which make up most of the text.
         let metrics = all_metrics
             .split_inclusive('\n')

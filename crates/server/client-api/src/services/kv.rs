@@ -8,7 +8,7 @@ use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_grpc::{Status, errors};
 use mainstay_limits::memory::MemoryReservation;
 use mainstay_member_runtime::DiskState;
-use mainstay_mvcc::RangeEstimate;
+use mainstay_mvcc::{RangeEstimate, RangeReply};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::{
     GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_BYTES_MAX, SHARD_RANGE_KEYS_MAX,
@@ -26,7 +26,7 @@ use super::range::{
 use crate::api::{IntoStatus, RequestMessages, ResponseSink, RpcCall};
 use crate::authz::{self, Authorized, Caller};
 use crate::grpc::check_response_len;
-use crate::member::{MemberApi, RangeResult};
+use crate::local_member::LocalMember;
 use crate::metrics::RequestKind;
 
 /// Number of keys in the first chunk of a RangeStream, as in etcd.
@@ -45,18 +45,18 @@ struct ReadPoolRangeResult {
     start: Instant,
 }
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(super) async fn range(
         &self,
         caller: &Caller,
         call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<(), Status> {
         let request: pb::RangeRequest = decode(request)?;
         observation.set_range(&request);
-        if !request.serializable && self.member().raft_status().is_learner {
+        if !request.serializable && self.member().is_learner() {
             return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
         }
         check::validate_range(&request).map_err(IntoStatus::into_status)?;
@@ -73,7 +73,7 @@ impl<M: MemberApi> Services<M> {
         call: &RpcCall,
         request: pb::RangeRequest,
         out: &mut BytesMut,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<(), Status> {
         let caller = authz::confirm_read(self.member(), caller, request.serializable).await?;
         observation.mark_read_barrier_passed();
@@ -100,7 +100,7 @@ impl<M: MemberApi> Services<M> {
         call: &RpcCall,
         mut request: Authorized<pb::RangeRequest>,
         out: &mut BytesMut,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<(), Status> {
         let mut estimate = self.member().estimate_range(&request, &request);
         loop {
@@ -125,30 +125,31 @@ impl<M: MemberApi> Services<M> {
             let reservation = call.response_reservation.take();
             let reserved_bytes =
                 reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, MemoryReservation::bytes);
-            let read_and_encode = move |member: &M| -> Result<ReadPoolRangeResult, Status> {
-                // The job keeps running if the call is canceled, so it owns the permit and the
-                // memory reservation.
-                let _permit = permit;
-                let start = Instant::now();
-                let result = member.range(&unchunked_request);
-                member.stats().ranges.inc();
-                registry.requests.record_range(start, result.is_ok());
-                let range_result = result?;
+            let read_and_encode =
+                move |member: &LocalMember| -> Result<ReadPoolRangeResult, Status> {
+                    // The job keeps running if the call is canceled, so it owns the permit and the
+                    // memory reservation.
+                    let _permit = permit;
+                    let start = Instant::now();
+                    let result = member.range(&unchunked_request);
+                    member.stats().ranges.inc();
+                    registry.requests.record_range(start, result.is_ok());
+                    let range_result = result?;
 
-                let response_len = encoded_range_len(None, &range_result);
-                if response_len <= reserved_bytes {
-                    header.revision = range_result.revision;
-                    encode_range(&mut buffer, Some(&header), &range_result);
-                }
-                Ok(ReadPoolRangeResult {
-                    request: unchunked_request,
-                    buffer,
-                    reservation,
-                    response_len,
-                    key_count: range_result.kvs.len() as i64,
-                    start,
-                })
-            };
+                    let response_len = encoded_range_len(None, &range_result);
+                    if response_len <= reserved_bytes {
+                        header.revision = range_result.revision;
+                        encode_range(&mut buffer, Some(&header), &range_result);
+                    }
+                    Ok(ReadPoolRangeResult {
+                        request: unchunked_request,
+                        buffer,
+                        reservation,
+                        response_len,
+                        key_count: range_result.kvs.len() as i64,
+                        start,
+                    })
+                };
 
             observation.read_start = None;
             let read_result = self.member().run_on_read_pool(read_and_encode).await??;
@@ -170,7 +171,7 @@ impl<M: MemberApi> Services<M> {
     fn read_range_on_shard(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<RangeResult, Status> {
+    ) -> Result<RangeReply, Status> {
         let start = Instant::now();
         let range_result = self.member().range(request);
         self.member().stats().ranges.inc();
@@ -184,7 +185,7 @@ impl<M: MemberApi> Services<M> {
         request: &Arc<Authorized<pb::RangeRequest>>,
         mut estimate: RangeEstimate,
         call: &RpcCall,
-    ) -> Result<RangeResult, Status> {
+    ) -> Result<RangeReply, Status> {
         loop {
             call.reserve_response_memory(estimate_read_memory(call, estimate)).await?;
             let is_small_chunk = request.limit <= SHARD_RANGE_KEYS_MAX
@@ -206,14 +207,14 @@ impl<M: MemberApi> Services<M> {
     async fn read_range_on_shard_or_pool(
         &self,
         request: &Arc<Authorized<pb::RangeRequest>>,
-    ) -> Result<RangeResult, Status> {
+    ) -> Result<RangeReply, Status> {
         if fits_on_shard(self.member(), request, request) {
             return self.read_range_on_shard(request);
         }
 
         let request = Arc::clone(request);
         let registry = Arc::clone(&self.0.registry);
-        let read_range = move |member: &M| {
+        let read_range = move |member: &LocalMember| {
             let start = Instant::now();
             let range_result = member.range(&request);
             member.stats().ranges.inc();
@@ -229,7 +230,7 @@ impl<M: MemberApi> Services<M> {
         call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<(), Status> {
         let request: pb::PutRequest = decode(request)?;
         observation.set_key("put", &request.key, true);
@@ -264,7 +265,7 @@ impl<M: MemberApi> Services<M> {
         call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<(), Status> {
         let request: pb::DeleteRangeRequest = decode(request)?;
         observation.set_key("delete", &request.key, request.range_end.is_empty());
@@ -305,7 +306,7 @@ impl<M: MemberApi> Services<M> {
         call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<(), Status> {
         let decoded_bytes = if request.len() > SMALL_MESSAGE_BYTES_MAX {
             nested::estimate_decoded_bytes(&request)
@@ -317,7 +318,7 @@ impl<M: MemberApi> Services<M> {
         observation.set_txn(&request);
 
         self.check_quota(caller, &request, quota::txn_cost_bytes(&request)).await?;
-        check::validate_txn(&request, self.member().settings().max_txn_ops)
+        check::validate_txn(&request, self.member().options().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
 
         let (kind, result) = if classify::is_read_only(&request) {
@@ -408,7 +409,7 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         call: &RpcCall,
         request: pb::TxnRequest,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<pb::TxnResponse, Status> {
         let caller =
             authz::confirm_read(self.member(), caller, classify::is_serializable(&request)).await?;
@@ -434,7 +435,7 @@ impl<M: MemberApi> Services<M> {
             } else {
                 let request = Arc::clone(&request);
                 self.member()
-                    .run_on_read_pool(move |member: &M| member.read_txn(&request))
+                    .run_on_read_pool(move |member: &LocalMember| member.read_txn(&request))
                     .await??
             };
 
@@ -488,7 +489,7 @@ impl<M: MemberApi> Services<M> {
             DiskState::FullAndNeeded => {}
         }
 
-        let Some(quota_bytes) = self.member().settings().quota_bytes else { return Ok(()) };
+        let Some(quota_bytes) = self.member().quota_bytes() else { return Ok(()) };
         // Requests that add no data always pass, because deletions are needed to free space.
         if cost_bytes == 0 || self.member().db_size() + cost_bytes < quota_bytes {
             return Ok(());
@@ -555,7 +556,7 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let mut remaining_keys = (request.limit > 0).then_some(request.limit);
         let max_request_bytes =
-            self.member().settings().max_request_bytes.max(GRPC_OVERHEAD_BYTES) as usize;
+            self.member().options().max_request_bytes.max(GRPC_OVERHEAD_BYTES) as usize;
         let target_bytes = max_request_bytes.min(4 * LARGE_RESPONSE_BYTES);
         let mut keys_per_chunk = FIRST_CHUNK_KEYS;
         let mut chunk_request = Arc::new(request);
@@ -647,7 +648,7 @@ fn successor_key(key: &[u8]) -> Bytes {
 }
 
 /// Encodes a `RangeStreamResponse`, which has a `RangeResponse` in field 1.
-fn encode_chunk(header: Option<&pb::ResponseHeader>, range_result: &RangeResult) -> Bytes {
+fn encode_chunk(header: Option<&pb::ResponseHeader>, range_result: &RangeReply) -> Bytes {
     let len = encoded_range_len(header, range_result);
     // The field's tag and varint length take at most 11 bytes.
     let mut out = BytesMut::with_capacity(len + 11);

@@ -14,11 +14,10 @@ use super::Services;
 use super::codec::{decode, encode};
 use crate::api::{RequestMessages, ResponseSink};
 use crate::authz::{self, Authorized, Caller, LeaseAccess, StreamAuth};
-use crate::member::MemberApi;
 use crate::metrics::RequestKind;
 use crate::services::forward_to_leader;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(super) async fn lease_grant(
         &self,
         caller: &Caller,
@@ -83,7 +82,7 @@ impl<M: MemberApi> Services<M> {
             // and check the permissions again.
             let caller = authz::confirm_read(self.member(), caller, false).await?;
             let request = authz::authorize_user(self.member(), &caller, *request)?;
-            self.recheck(&request)?;
+            self.member().recheck(&request)?;
             authz::check_keys_readable(self.member(), request.identity(), &response.keys)?;
         }
 
@@ -106,7 +105,7 @@ impl<M: MemberApi> Services<M> {
     /// nonexistent lease has a TTL of 0.
     pub(super) async fn lease_keep_alive(
         &self,
-        stream_auth: StreamAuth<M>,
+        stream_auth: StreamAuth,
         mut requests: impl RequestMessages,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
@@ -137,7 +136,7 @@ impl<M: MemberApi> Services<M> {
     /// Executes one keep-alive request and returns the encoded response.
     async fn serve_renewal(
         &self,
-        stream_auth: &RefCell<StreamAuth<M>>,
+        stream_auth: &RefCell<StreamAuth>,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Bytes, Status> {
         let request = self.authorize_renewal(stream_auth, request).await?;
@@ -157,7 +156,7 @@ impl<M: MemberApi> Services<M> {
     /// Authorizes one keep-alive request and records it in the audit log.
     async fn authorize_renewal(
         &self,
-        stream_auth: &RefCell<StreamAuth<M>>,
+        stream_auth: &RefCell<StreamAuth>,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
         let id = request.id;

@@ -17,9 +17,8 @@ use super::internal_client::{
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
 use crate::api::RpcCall;
 use crate::grpc::Service;
-use crate::member::MemberApi;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(super) async fn lock(
         &self,
         call: &RpcCall,

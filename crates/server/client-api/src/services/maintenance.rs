@@ -18,13 +18,13 @@ use super::Services;
 use super::codec::{decode, encode};
 use crate::api::{IntoStatus, ResponseSink, RpcCall};
 use crate::authz::{Authorized, Caller};
-use crate::member::{DISK_FULL_MESSAGE, MemberApi};
+use crate::local_member::DISK_FULL_MESSAGE;
 use crate::metrics::RequestKind;
 
 /// Number of snapshot blobs that are read and hashed per background job.
 const BLOBS_PER_READ: usize = 16;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(super) async fn alarm(
         &self,
         caller: &Caller,
@@ -36,7 +36,7 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
 
         if request.action() == pb::alarm_request::AlarmAction::Activate
-            && self.member().alarms().await?.len() >= self.limits().get_usize(Limit::Alarms)
+            && self.member().alarms().len() >= self.limits().get_usize(Limit::Alarms)
         {
             self.limits().record_refusal(Limit::Alarms, "");
             let message =
@@ -65,7 +65,7 @@ impl<M: MemberApi> Services<M> {
         if member.disk_state() != DiskState::HasFreeSpace {
             errors.push(DISK_FULL_MESSAGE.to_owned());
         }
-        for alarm in member.alarms().await? {
+        for alarm in member.alarms() {
             let name = alarm.alarm().as_str_name();
             errors.push(format!("memberID:{} alarm:{name}", alarm.member_id));
         }
@@ -76,14 +76,14 @@ impl<M: MemberApi> Services<M> {
             version: ETCD_VERSION.to_string(),
             db_size: sizes.db_bytes as i64,
             leader: raft_status.leader.0,
-            raft_index: raft_status.commit_index.0,
+            raft_index: raft_status.committed.0,
             raft_term: raft_status.term.0,
-            raft_applied_index: raft_status.applied_index.0,
+            raft_applied_index: raft_status.applied.0,
             errors,
             db_size_in_use: sizes.db_in_use_bytes as i64,
-            is_learner: raft_status.is_learner,
+            is_learner: member.is_learner(),
             storage_version: storage_version.map(|version| version.to_string()).unwrap_or_default(),
-            db_size_quota: member.settings().quota_bytes.unwrap_or(0) as i64,
+            db_size_quota: member.quota_bytes().unwrap_or(0) as i64,
             downgrade_info: Some(self.downgrade_info()),
         };
         encode(out, &response)

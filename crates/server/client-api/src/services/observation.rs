@@ -21,7 +21,6 @@ use pb::response_op::Response as OpResponse;
 use super::Services;
 use crate::api::RpcCall;
 use crate::authz::Caller;
-use crate::member::MemberApi;
 
 /// Requests that take at least this long are recorded as slow.
 const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_millis(100);
@@ -31,8 +30,8 @@ const SLOW_RESPONSE_BYTES: usize = 8 << 20;
 const SAMPLING_RATE_SCALE: u64 = 1_000_000;
 
 /// Collects the telemetry of a call in progress. The handler fills in the details.
-pub(super) struct CallObservation<'a, M: MemberApi> {
-    services: &'a Services<M>,
+pub(super) struct CallObservation<'a> {
+    services: &'a Services,
     caller: &'a Caller,
     call: &'a RpcCall,
     request: Bytes,
@@ -56,13 +55,13 @@ pub(super) struct CallObservation<'a, M: MemberApi> {
     code: Code,
 }
 
-impl<'a, M: MemberApi> CallObservation<'a, M> {
+impl<'a> CallObservation<'a> {
     pub(super) fn new(
-        services: &'a Services<M>,
+        services: &'a Services,
         caller: &'a Caller,
         call: &'a RpcCall,
         request: &Bytes,
-    ) -> CallObservation<'a, M> {
+    ) -> CallObservation<'a> {
         let (operation, is_write) = match call.method.rpc {
             Rpc::Range | Rpc::RangeStream => ("get", false),
             // The handler replaces this name once it has decoded the request.
@@ -273,7 +272,7 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
 
     /// Logs etcd's two slow-request warnings with the same fields, since operators search for them.
     fn log_if_slow(&self, elapsed: Duration) {
-        let expected_duration = self.services.member().settings().warning_apply_duration;
+        let expected_duration = self.services.member().options().warning_apply_duration;
         if elapsed > expected_duration
             && !self.is_write
             && let Some(request) = self.format_request()
@@ -344,7 +343,7 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
     }
 }
 
-impl<M: MemberApi> Drop for CallObservation<'_, M> {
+impl Drop for CallObservation<'_> {
     fn drop(&mut self) {
         let elapsed = self.start.elapsed();
         let insight = &self.services.0.insight;

@@ -10,11 +10,10 @@ use mainstay_proto::etcdserverpb::{self as pb, request_op::Request as Op};
 
 use super::Services;
 use crate::authz::Authorized;
-use crate::member::MemberApi;
 
 type KeyPredicate<'a> = &'a dyn Fn(&[u8]) -> bool;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     /// Rejects a write that may create a key under a prefix that has reached its quota.
     /// `puts_matching_key` returns whether the write may put a key that matches a predicate.
     pub(super) async fn check_prefix_quotas<T>(

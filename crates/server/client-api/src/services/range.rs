@@ -1,6 +1,7 @@
 //! Encoder for range responses, which copies key-value pairs as they are stored.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use mainstay_mvcc::RangeReply;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use mainstay_proto::prost::encoding::{
@@ -9,7 +10,7 @@ use mainstay_proto::prost::encoding::{
 use mainstay_types::limits::{SHARD_RANGE_BYTES_MAX, SHARD_RANGE_KEYS_MAX};
 
 use crate::authz::Authorized;
-use crate::member::{MemberApi, RangeResult};
+use crate::local_member::LocalMember;
 
 // Protobuf field numbers of `RangeResponse`.
 const HEADER_FIELD: u32 = 1;
@@ -22,7 +23,7 @@ const COUNT_FIELD: u32 = 4;
 pub(super) fn encode_range(
     out: &mut BytesMut,
     header: Option<&ResponseHeader>,
-    result: &RangeResult,
+    result: &RangeReply,
 ) {
     out.reserve(encoded_range_len(header, result));
 
@@ -45,7 +46,7 @@ pub(super) fn encode_range(
 }
 
 /// Returns the number of bytes that [`encode_range`] appends.
-pub(super) fn encoded_range_len(header: Option<&ResponseHeader>, result: &RangeResult) -> usize {
+pub(super) fn encoded_range_len(header: Option<&ResponseHeader>, result: &RangeReply) -> usize {
     let bytes_field_len = |len: usize| key_len(KVS_FIELD) + encoded_len_varint(len as u64) + len;
     let varint_field_len =
         |value: u64| if value == 0 { 0 } else { key_len(COUNT_FIELD) + encoded_len_varint(value) };
@@ -86,8 +87,8 @@ pub(super) fn has_revision_filter(request: &RangeRequest) -> bool {
 
 /// Returns whether a read is small enough to run on the shard's thread. The range must be part of
 /// the authorized request.
-pub(super) fn fits_on_shard<M: MemberApi, T>(
-    member: &M,
+pub(super) fn fits_on_shard<T>(
+    member: &LocalMember,
     authorized: &Authorized<T>,
     request: &RangeRequest,
 ) -> bool {
@@ -98,8 +99,8 @@ pub(super) fn fits_on_shard<M: MemberApi, T>(
         && member.estimate_range(authorized, request).bytes <= SHARD_RANGE_BYTES_MAX as u64
 }
 
-fn is_within_shard_key_limit<M: MemberApi, T>(
-    member: &M,
+fn is_within_shard_key_limit<T>(
+    member: &LocalMember,
     authorized: &Authorized<T>,
     request: &RangeRequest,
 ) -> bool {
@@ -147,7 +148,7 @@ mod tests {
         for (count, more) in [(0, false), (1, false), (3, true)] {
             let kvs: Vec<KeyValue> = (1..=count as u8).map(make_kv).collect();
             let encoded_kvs = kvs.iter().map(|kv| Bytes::from(kv.encode_to_vec())).collect();
-            let result = RangeResult { kvs: encoded_kvs, more, count, revision: 9 };
+            let result = RangeReply { kvs: encoded_kvs, more, count, revision: 9 };
             let mut out = BytesMut::new();
             encode_range(&mut out, Some(&header), &result);
 

@@ -19,7 +19,7 @@ use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status};
 use mainstay_limits::Limit;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
-use mainstay_mvcc::{RangeChunks, RangeEstimate};
+use mainstay_mvcc::{RangeChunks, RangeEstimate, RangeReply};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{CHUNKED_RANGE_BYTES_MIN, LARGE_RESPONSE_BYTES, STALL_SECONDS_MAX};
 use tokio::sync::Semaphore;
@@ -29,7 +29,7 @@ use super::observation::CallObservation;
 use super::range::{encode_range, is_key_order_scan};
 use crate::api::{ChunkSender, IntoStatus, Protocol, ResponseChunks, RpcCall};
 use crate::authz::Authorized;
-use crate::member::{MemberApi, RangeResult};
+use crate::local_member::LocalMember;
 
 /// Target size of a chunk. The actual size can differ by up to one value.
 const CHUNK_BYTES: usize = LARGE_RESPONSE_BYTES;
@@ -41,7 +41,7 @@ const STALE_VIEW_GRACE_PERIOD: Duration = Duration::from_secs(STALL_SECONDS_MAX)
 /// The database cannot reuse the view's pages during that time.
 const STALE_VIEW_STALL_FACTOR: u32 = 60;
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     /// Appends the header of a large response to `out`, and attaches the remaining chunks to
     /// `call`. If the response has to be built as a whole instead, returns the request and
     /// corrects `estimate` where possible.
@@ -51,7 +51,7 @@ impl<M: MemberApi> Services<M> {
         request: Authorized<pb::RangeRequest>,
         estimate: &mut RangeEstimate,
         out: &mut BytesMut,
-        observation: &mut CallObservation<'_, M>,
+        observation: &mut CallObservation<'_>,
     ) -> Result<Option<Authorized<pb::RangeRequest>>, Status> {
         if estimate.bytes < CHUNKED_RANGE_BYTES_MIN as u64 {
             return Ok(Some(request));
@@ -68,7 +68,7 @@ impl<M: MemberApi> Services<M> {
         );
 
         let start = Instant::now();
-        let plan_read = move |member: &M| (member.start_chunked_range(&request), request);
+        let plan_read = move |member: &LocalMember| (member.start_chunked_range(&request), request);
         let (read_plan, request) = self.member().run_on_read_pool(plan_read).await?;
         let Some(read_plan) = read_plan.transpose() else { return Ok(Some(request)) };
         if let Ok((_, chunks)) = &read_plan
@@ -83,7 +83,7 @@ impl<M: MemberApi> Services<M> {
         let (range_result, chunks) = read_plan?;
         observation.key_count = chunks.remaining_keys() as i64;
         // The header precedes the key-value pairs; the `more` and `count` fields follow them.
-        encode_range(out, Some(&self.header_at(range_result.revision)), &RangeResult::default());
+        encode_range(out, Some(&self.header_at(range_result.revision)), &RangeReply::default());
         let mut trailing_fields = BytesMut::new();
         encode_range(&mut trailing_fields, None, &range_result);
 
@@ -107,8 +107,8 @@ impl<M: MemberApi> Services<M> {
 }
 
 /// The task that reads the chunks of one response.
-struct ChunkReader<M> {
-    member: M,
+struct ChunkReader {
+    member: LocalMember,
     permits: Arc<Semaphore>,
     memory_budget: ClientBudget,
     /// Memory needed to build a chunk, as a multiple of its length.
@@ -118,7 +118,7 @@ struct ChunkReader<M> {
     view_refresh_time: Instant,
 }
 
-impl<M: MemberApi> ChunkReader<M> {
+impl ChunkReader {
     /// Sends all key-value pairs, then `trailing_fields`. Stops early on error or if the client
     /// disconnects.
     async fn run(mut self, chunks: RangeChunks, trailing_fields: Bytes, sender: ChunkSender) {
@@ -160,7 +160,7 @@ impl<M: MemberApi> ChunkReader<M> {
                 let kvs = chunks
                     .read(CHUNK_BYTES.min(target_bytes - out.len()))
                     .map_err(IntoStatus::into_status)?;
-                encode_range(&mut out, None, &RangeResult { kvs, ..RangeResult::default() });
+                encode_range(&mut out, None, &RangeReply { kvs, ..RangeReply::default() });
             }
             if let Some(reservation) = &remainder_reservation {
                 reservation.set_awaiting_client(true);

@@ -12,7 +12,6 @@ use tokio::time::{Instant, timeout_at};
 use super::Services;
 use super::codec::{decode, encode};
 use crate::authz::Caller;
-use crate::member::MemberApi;
 
 /// The versions reported by one member.
 struct VersionReport {
@@ -22,7 +21,7 @@ struct VersionReport {
     cluster_version: Option<Version>,
 }
 
-impl<M: MemberApi> Services<M> {
+impl Services {
     pub(super) async fn upgrade_status(
         &self,
         caller: &Caller,
@@ -108,7 +107,7 @@ impl<M: MemberApi> Services<M> {
             queries.push((member, pending_response));
         }
 
-        let deadline = Instant::now() + local_member.settings().request_timeout / 2;
+        let deadline = Instant::now() + local_member.request_timeout() / 2;
         let mut reports = Vec::with_capacity(queries.len());
         for (member, pending_response) in queries {
             let (server_version, cluster_version) = match pending_response {

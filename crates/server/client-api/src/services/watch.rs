@@ -4,9 +4,6 @@
 //! The *watch hub* tracks all watchers of the member, and queues the responses for each stream in
 //! an *outbox*. Each stream is one future, which reads requests only while its outbox has space.
 //! This applies backpressure to a client that sends requests without reading the responses.
-//!
-//! `Services` dispatches a stream to `MemberApi::watch`, whose implementation in `local_member.rs`
-//! opens a [`WatchLink`] to the hub and calls [`serve`].
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,22 +17,51 @@ use mainstay_connections::reject_excess_call;
 use mainstay_failpoints::fail_delay;
 use mainstay_grpc::{Status, errors};
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
-use mainstay_member_runtime::WatchCommand;
+use mainstay_member_runtime::stats::Stats;
+use mainstay_member_runtime::{WatchCommand, WatchStream};
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{self as pb, watch_create_request::FilterType};
 use mainstay_types::KeyRange;
-use mainstay_types::limits::WATCHER_BYTES;
+use mainstay_types::limits::{GRPC_OVERHEAD_BYTES, WATCHER_BYTES};
 use mainstay_watch::{
     CreateWatcher, MessageTail, NO_WATCHER, WatchFilters, WatchReply, WatchResponseBody,
     WatchResponseHeader,
 };
 use pb::watch_request::RequestUnion;
 
+use super::Services;
 use crate::api::{RequestMessages, ResponseSink};
-use crate::member::WatchAuthorizer;
+use crate::authz::{StreamAuth, WatchAuthorizer};
+
+impl Services {
+    /// Connects a stream to the member's watch hub, and serves it until the client cancels it.
+    pub(super) fn watch(
+        &self,
+        stream_auth: StreamAuth,
+        requests: impl RequestMessages,
+        responses: impl ResponseSink,
+    ) -> impl Future<Output = Result<(), Status>> {
+        let member = self.member();
+        let link = RuntimeWatchLink {
+            stream: member.open_watch_stream(stream_auth.client()),
+            stats: member.stats(),
+        };
+        let make_header = move || {
+            let identity = member.identity();
+            WatchResponseHeader {
+                cluster_id: identity.cluster.0,
+                member_id: identity.member.0,
+                raft_term: member.raft_status().term.0,
+            }
+        };
+
+        let fragment_bytes = (member.options().max_request_bytes + GRPC_OVERHEAD_BYTES) as usize;
+        serve(link, make_header, fragment_bytes, stream_auth, requests, responses)
+    }
+}
 
 /// Connection to the member's watch hub for one stream. Dropping it closes the stream.
-pub(crate) trait WatchLink {
+trait WatchLink {
     /// Returns `Ready` when the hub can accept another request.
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
@@ -49,9 +75,44 @@ pub(crate) trait WatchLink {
     fn record_send(&self, _kind: ResponseKind, _event_count: usize, _start: Instant) {}
 }
 
+/// Connects one Watch stream to the runtime's watch hub and send metrics.
+struct RuntimeWatchLink<'a> {
+    stream: WatchStream,
+    stats: &'a Stats,
+}
+
+impl WatchLink for RuntimeWatchLink<'_> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.stream.poll_ready(cx)
+    }
+
+    fn send(&mut self, command: WatchCommand) {
+        self.stream.send(command);
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchReply>> {
+        self.stream.poll_next(cx)
+    }
+
+    fn record_send(&self, kind: ResponseKind, event_count: usize, start: Instant) {
+        let stats = self.stats;
+        let elapsed = start.elapsed();
+        match kind {
+            ResponseKind::Events => {
+                stats.watch_send.observe(elapsed);
+                stats
+                    .watch_send_per_event
+                    .observe_value(elapsed.as_secs_f64() / event_count as f64);
+            }
+            ResponseKind::Control => stats.watch_send_control.observe(elapsed),
+            ResponseKind::Progress => stats.watch_send_progress.observe(elapsed),
+        }
+    }
+}
+
 /// Selects which of etcd's watch send-loop histograms a response is recorded in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ResponseKind {
+enum ResponseKind {
     Events,
     Control,
     Progress,
@@ -76,7 +137,7 @@ fn classify_response(response: &WatchReply) -> ResponseKind {
 /// # Errors
 /// Fails if a request cannot be decoded or the caller's credential becomes invalid. Returns
 /// `watch canceled` when the member stops.
-pub(crate) async fn serve(
+async fn serve(
     mut link: impl WatchLink,
     make_header: impl Fn() -> WatchResponseHeader,
     fragment_bytes: usize,

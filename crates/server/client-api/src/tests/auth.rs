@@ -2,22 +2,19 @@
 //! with a token.
 
 mod audit_log;
+mod lagging;
 mod leaks;
 mod matrix;
 mod model;
 mod revoked;
 
 use bytes::{Bytes, BytesMut};
-use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::prost::Message;
 
 use super::client::{GrpcClient, GrpcResponse, grpc_frame, next_message};
-use super::fake::local_config;
-use super::real_member::RealMember;
-use crate::LoginAuthenticator;
 
 const AUTH_SERVICE: &str = "/etcdserverpb.Auth";
 
@@ -25,16 +22,6 @@ const AUTH_SERVICE: &str = "/etcdserverpb.Auth";
 struct AuthTokens {
     root_token: String,
     user_token: String,
-}
-
-/// Starts a real member with a low bcrypt cost, so that logins are fast.
-pub(super) fn start_auth_member(name: &str) -> RealMember {
-    RealMember::start_with_login(
-        name,
-        RuntimeOptions::default(),
-        local_config(),
-        LoginAuthenticator::for_tests(),
-    )
 }
 
 /// Makes a unary call with `token`. An empty token is omitted from the request.
@@ -146,14 +133,19 @@ fn header_to_string(value: &http::HeaderValue) -> String {
 }
 
 /// Calls a method of the Auth service and asserts that it succeeds.
-async fn call_auth(client: &GrpcClient, token: &str, method: &str, message: &impl Message) {
+pub(super) async fn call_auth(
+    client: &GrpcClient,
+    token: &str,
+    method: &str,
+    message: &impl Message,
+) {
     let response =
         call_with_token(client, token, &format!("{AUTH_SERVICE}/{method}"), message).await;
     assert_eq!((response.code, response.text.as_str()), (0, ""), "{method}");
 }
 
 /// Adds a user with the password that [`log_in`] sends.
-async fn add_user(client: &GrpcClient, token: &str, name: &str) {
+pub(super) async fn add_user(client: &GrpcClient, token: &str, name: &str) {
     let request = pb::AuthUserAddRequest {
         name: name.into(),
         password: format!("{name}'s"),
@@ -173,7 +165,7 @@ fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
     Permission { perm_type: kind.into(), key: to_bytes(key), range_end: to_bytes(range_end) }
 }
 
-async fn grant_role(client: &GrpcClient, token: &str, user: &str, role: &str) {
+pub(super) async fn grant_role(client: &GrpcClient, token: &str, user: &str, role: &str) {
     let grant_request = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
     call_auth(client, token, "UserGrantRole", &grant_request).await;
 }

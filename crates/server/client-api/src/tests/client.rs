@@ -7,7 +7,7 @@ use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Request, StatusCode};
 use mainstay_grpc::Code;
-use mainstay_proto::Message;
+use mainstay_proto::{Message, etcdserverpb as pb};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -29,6 +29,23 @@ pub(super) async fn wait_until(mut condition: impl FnMut() -> bool) {
     while !condition() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+}
+
+pub(super) fn put_request(key: &str, value: &str) -> pb::PutRequest {
+    let key = Bytes::from(key.to_owned());
+    let value = Bytes::from(value.to_owned());
+    pb::PutRequest { key, value, ..Default::default() }
+}
+
+pub(super) fn range_all_request() -> pb::RangeRequest {
+    pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+}
+
+/// Returns a framed request that creates a watcher for the key `k`.
+pub(super) fn create_watcher_frame() -> Bytes {
+    let create_request = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create_request));
+    grpc_frame(&pb::WatchRequest { request_union }.encode_to_vec())
 }
 
 /// The complete response to a gRPC call.
@@ -101,6 +118,14 @@ impl GrpcClient {
     /// Makes a unary call.
     pub(super) async fn call(&self, path: &str, message: &impl Message) -> GrpcResponse {
         self.send(self.request(path), grpc_frame(&message.encode_to_vec())).await
+    }
+
+    /// Makes a unary call with a short deadline, and asserts that the deadline expires.
+    pub(super) async fn assert_call_waits(&self, path: &str, message: &impl Message) {
+        let mut request = self.request(path);
+        request.headers_mut().insert("grpc-timeout", "100m".parse().expect("a value"));
+        let response = self.send(request, grpc_frame(&message.encode_to_vec())).await;
+        response.assert_status(Code::DeadlineExceeded, "context deadline exceeded");
     }
 
     /// Sends a request with an arbitrary body, and reads the whole response.

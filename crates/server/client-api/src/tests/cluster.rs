@@ -4,34 +4,18 @@
 use bytes::Bytes;
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
-use mainstay_member_runtime::{PeerCall, PeerCallError, PeerCallResponse};
+use mainstay_member_runtime::{PeerCall, PeerCallError, PeerCallResponse, RuntimeOptions};
 use mainstay_membership::ClusterDowngrade;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mainstaypb};
-use mainstay_types::{Index, LeaseId, MemberId, Version};
+use mainstay_types::{LeaseId, MemberId, Version};
 
 use super::client::{GrpcClient, GrpcResponse, grpc_frame, http_get, run};
-use super::fake::{FakeServer, MEMBER_ID};
-use crate::member::MemberApi as _;
+use super::member::{LEASE_TTL, MEMBER_ID, Setup, TestMember, TestServer, local_config};
+use super::network::Delivery;
 
 #[track_caller]
 fn assert_error(response: &GrpcResponse, expected: EtcdError) {
     response.assert_status(expected.code, expected.message);
-}
-
-/// Starts the leader of a cluster whose other voters are `peer_ids`.
-fn start_leader_with_peers(peer_ids: &[u64]) -> FakeServer {
-    let server = FakeServer::start_default();
-    for id in peer_ids {
-        server.member.add_peer(*id, false);
-    }
-    server
-}
-
-/// Starts a follower of member 0xb.
-fn start_follower() -> FakeServer {
-    let server = start_leader_with_peers(&[0xb]);
-    server.member.state.raft_status.lock().leader = MemberId(0xb);
-    server
 }
 
 fn peer_error(status: u16, body: &str) -> Result<PeerCallResponse, PeerCallError> {
@@ -50,7 +34,8 @@ const MEMBER_PROMOTE: &str = "/etcdserverpb.Cluster/MemberPromote";
 
 #[test]
 fn membership_changes_are_validated_and_applied() {
-    let server = start_leader_with_peers(&[]);
+    let [leader, _follower] = TestMember::start_cluster();
+    let server = TestServer::start(leader.local.clone().with_strict_reconfig(false));
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
 
@@ -61,12 +46,11 @@ fn membership_changes_are_validated_and_applied() {
         let new_member = reply.member.expect("the member");
         assert_eq!(new_member.peer_ur_ls, ["http://a:1", "http://b:1"], "sorted");
         assert_eq!((new_member.name.as_str(), new_member.is_learner), ("", false));
-        assert_eq!(reply.members.len(), 2);
+        assert_eq!(reply.members.len(), 3);
         let header = reply.header.expect("a header");
         assert_eq!((header.revision, header.raft_term), (0, 2), "no revision in this service");
 
         // Another member already has these URLs.
-        *server.member.state.cluster.is_strict_reconfig.lock() = false;
         let response = client.call(MEMBER_ADD, &member_add_request(&["http://a:1"], true)).await;
         assert_error(&response, errors::PEER_URL_EXIST);
 
@@ -83,7 +67,7 @@ fn membership_changes_are_validated_and_applied() {
         let remove_request = pb::MemberRemoveRequest { id: new_member.id };
         let reply: pb::MemberRemoveResponse =
             client.call(MEMBER_REMOVE, &remove_request).await.ok();
-        assert_eq!(reply.members.len(), 1);
+        assert_eq!(reply.members.len(), 2);
         assert_error(&client.call(MEMBER_REMOVE, &remove_request).await, errors::MEMBER_NOT_FOUND);
         assert_error(&client.call(MEMBER_UPDATE, &update_request).await, errors::MEMBER_NOT_FOUND);
 
@@ -97,8 +81,8 @@ fn membership_changes_are_validated_and_applied() {
 
 #[test]
 fn member_add_rejects_invalid_urls_before_health_check() {
-    let server = start_leader_with_peers(&[0xb]);
-    server.member.state.cluster.connection_ages.lock().clear();
+    let [server, follower] = TestMember::start_cluster();
+    drop(follower);
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -113,11 +97,12 @@ fn member_add_rejects_invalid_urls_before_health_check() {
 
 #[test]
 fn strict_reconfig_check_rejects_changes_that_endanger_quorum() {
-    let server = start_leader_with_peers(&[0xb, 0xc]);
-    server.member.state.cluster.connection_ages.lock().remove(&MemberId(0xc));
+    let [leader, _member_b, member_c] = TestMember::start_cluster();
+    let unchecked_server = TestServer::start(leader.local.clone().with_strict_reconfig(false));
+    drop(member_c);
 
     run(async {
-        let client = GrpcClient::connect(&server.address()).await;
+        let client = GrpcClient::connect(&leader.address()).await;
         let add_request = member_add_request(&["http://d:1"], false);
         assert_error(&client.call(MEMBER_ADD, &add_request).await, errors::UNHEALTHY);
         let remove_request = |id| pb::MemberRemoveRequest { id };
@@ -135,7 +120,7 @@ fn strict_reconfig_check_rejects_changes_that_endanger_quorum() {
         assert_eq!(response.code, Code::Unknown as u8);
         assert_error(&response, errors::MEMBER_NOT_ENOUGH_STARTED);
 
-        *server.member.state.cluster.is_strict_reconfig.lock() = false;
+        let client = GrpcClient::connect(&unchecked_server.address()).await;
         let response = client.call(MEMBER_ADD, &member_add_request(&["http://e:1"], false)).await;
         let _: pb::MemberAddResponse = response.ok();
     });
@@ -143,42 +128,42 @@ fn strict_reconfig_check_rejects_changes_that_endanger_quorum() {
 
 #[test]
 fn member_promote_requires_learner_in_sync() {
-    let server = start_leader_with_peers(&[]);
-    server.member.add_peer(0xb, true);
+    let [server, follower] = TestMember::start_cluster();
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let promote_request = |id| pb::MemberPromoteRequest { id };
         assert_error(
-            &client.call(MEMBER_PROMOTE, &promote_request(0xb)).await,
+            &client.call(MEMBER_PROMOTE, &promote_request(0xd)).await,
             errors::MEMBER_NOT_FOUND,
         );
 
-        let set_match_index = |index| {
-            server.member.state.cluster.match_indexes.lock().insert(MemberId(0xb), Index(index));
-        };
-        set_match_index(89);
+        server.add_learner(0xd).await;
         assert_error(
-            &client.call(MEMBER_PROMOTE, &promote_request(0xb)).await,
+            &client.call(MEMBER_PROMOTE, &promote_request(0xd)).await,
             errors::LEARNER_NOT_READY,
         );
 
-        // A lost quorum is reported before a promotion is tried.
-        set_match_index(90);
-        *server.member.state.read_error.lock() = Some(errors::TIMEOUT.status());
-        assert_error(&client.call(MEMBER_PROMOTE, &promote_request(0xb)).await, errors::TIMEOUT);
+        // The leader confirms its quorum before it checks the learner.
+        follower.link().set_delivery(Delivery::Paused);
+        client.assert_call_waits(MEMBER_PROMOTE, &promote_request(0xd)).await;
+        follower.link().set_delivery(Delivery::Immediate);
 
-        *server.member.state.read_error.lock() = None;
+        let _learner = server.start_learner(0xd, local_config());
+        server.wait_until_replicated().await;
         let reply: pb::MemberPromoteResponse =
-            client.call(MEMBER_PROMOTE, &promote_request(0xb)).await.ok();
+            client.call(MEMBER_PROMOTE, &promote_request(0xd)).await.ok();
+        server.wait_until_replicated().await;
         assert!(reply.members.iter().all(|member| !member.is_learner));
         assert_error(
-            &client.call(MEMBER_PROMOTE, &promote_request(0xb)).await,
+            &client.call(MEMBER_PROMOTE, &promote_request(0xd)).await,
             errors::MEMBER_NOT_LEARNER,
         );
-        assert!(server.member.peer_requests().is_empty(), "the leader sends no peer requests");
+        for member in [&server, &follower] {
+            assert_eq!(member.link().forwarded_calls, [], "the leader forwards nothing");
+        }
 
-        let stats = server.member.stats();
+        let stats = server.handle.stats();
         assert_eq!(stats.learners_promoted.get(), 1);
         let failures = stats.learners_not_promoted.get();
         let failures: Vec<(&str, u64)> =
@@ -198,49 +183,48 @@ fn member_promote_requires_learner_in_sync() {
 
 #[test]
 fn follower_forwards_member_promote_to_leader() {
-    let server = start_follower();
+    let [leader, server] = TestMember::start_cluster();
+    let impatient_server = server.serve_with_short_timeouts();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let promote_request = pb::MemberPromoteRequest { id: 7 };
 
         // Errors that may be temporary are retried.
-        let member = &server.member;
-        member.queue_peer_response(Err(PeerCallError::Unreachable("away".into())));
-        member.queue_peer_response(peer_error(500, r#"{"message":"Internal Server Error"}"#));
-        member.queue_peer_response(Ok(PeerCallResponse::Promoted(Vec::new())));
+        leader.link().queue_response(Err(PeerCallError::Unreachable("away".into())));
+        leader.link().queue_response(peer_error(500, r#"{"message":"Internal Server Error"}"#));
+        leader.link().queue_response(Ok(PeerCallResponse::Promoted(Vec::new())));
         let mut request = client.request(MEMBER_PROMOTE);
         request.headers_mut().insert("token", "t.1".parse().expect("a header"));
         let message = grpc_frame(&promote_request.encode_to_vec());
         let _: pb::MemberPromoteResponse = client.send(request, message).await.ok();
-        let expected_call =
-            (MemberId(0xb), PeerCall::Promote { member: MemberId(7), token: Some("t.1".into()) });
-        assert_eq!(member.peer_requests(), vec![expected_call; 3]);
+        let expected_call = PeerCall::Promote { member: MemberId(7), token: Some("t.1".into()) };
+        assert_eq!(leader.link().forwarded_calls, vec![expected_call; 3]);
 
         // Permanent errors are returned to the client.
-        member.queue_peer_response(peer_error(404, "membership: ID not found"));
+        leader.link().queue_response(peer_error(404, "membership: ID not found"));
         assert_error(
             &client.call(MEMBER_PROMOTE, &promote_request).await,
             errors::MEMBER_NOT_FOUND,
         );
-        member
-            .queue_peer_response(peer_error(412, "membership: can only promote a learner member"));
+        leader
+            .link()
+            .queue_response(peer_error(412, "membership: can only promote a learner member"));
         assert_error(
             &client.call(MEMBER_PROMOTE, &promote_request).await,
             errors::MEMBER_NOT_LEARNER,
         );
-        member.queue_peer_response(peer_error(412, errors::LEARNER_NOT_READY.message));
+        leader.link().queue_response(peer_error(412, errors::LEARNER_NOT_READY.message));
         assert_error(
             &client.call(MEMBER_PROMOTE, &promote_request).await,
             errors::LEARNER_NOT_READY,
         );
 
         // With no responses queued, the leader is unreachable.
-        let response =
-            member.with_short_timeout(client.call(MEMBER_PROMOTE, &promote_request)).await;
+        let client = GrpcClient::connect(&impatient_server.address()).await;
+        let response = client.call(MEMBER_PROMOTE, &promote_request).await;
         assert_error(&response, errors::TIMEOUT);
-        member.state.raft_status.lock().leader = MemberId::NONE;
-        let response =
-            member.with_short_timeout(client.call(MEMBER_PROMOTE, &promote_request)).await;
+        server.lose_leader().await;
+        let response = client.call(MEMBER_PROMOTE, &promote_request).await;
         assert_error(&response, errors::NO_LEADER);
     });
 }
@@ -252,42 +236,43 @@ async fn renew_lease(client: &GrpcClient, id: i64) -> GrpcResponse {
 
 #[test]
 fn follower_forwards_lease_keepalive_to_leader() {
-    let server = start_follower();
+    let [leader, server] = TestMember::start_cluster();
+    let impatient_server = server.serve_with_short_timeouts();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        let member = &server.member;
         let decode_ttl = |response: &GrpcResponse| response.ok::<pb::LeaseKeepAliveResponse>().ttl;
 
-        member.queue_peer_response(peer_error(408, "waiting for node to catch up"));
-        member.queue_peer_response(Ok(PeerCallResponse::LeaseRenewed(33)));
+        leader.link().queue_response(peer_error(408, "waiting for node to catch up"));
+        leader.link().queue_response(Ok(PeerCallResponse::LeaseRenewed(33)));
         assert_eq!(decode_ttl(&renew_lease(&client, 5).await), 33);
-        let expected_call = (MemberId(0xb), PeerCall::LeaseRenew { lease: LeaseId(5) });
-        assert_eq!(member.peer_requests(), vec![expected_call; 2]);
+        let expected_call = PeerCall::LeaseRenew { lease: LeaseId(5) };
+        assert_eq!(leader.link().forwarded_calls, vec![expected_call; 2]);
 
-        member.queue_peer_response(Ok(PeerCallResponse::LeaseRenewed(0)));
+        leader.link().queue_response(Ok(PeerCallResponse::LeaseRenewed(0)));
         assert_eq!(decode_ttl(&renew_lease(&client, 5).await), 0);
-        member.queue_peer_response(peer_error(404, "lease not found"));
+        leader.link().queue_response(peer_error(404, "lease not found"));
         assert_eq!(decode_ttl(&renew_lease(&client, 5).await), 0);
 
-        let response = member.with_short_timeout(renew_lease(&client, 5)).await;
+        let client = GrpcClient::connect(&impatient_server.address()).await;
+        let response = renew_lease(&client, 5).await;
         assert_error(&response, errors::TIMEOUT);
-        member.state.raft_status.lock().leader = MemberId::NONE;
-        let response = member.with_short_timeout(renew_lease(&client, 5)).await;
+        server.lose_leader().await;
+        let response = renew_lease(&client, 5).await;
         assert_error(&response, errors::NO_LEADER);
     });
 }
 
 #[test]
 fn follower_forwards_lease_time_to_live_to_leader() {
-    let server = start_follower();
+    let [leader, server] = TestMember::start_cluster();
+    let impatient_server = server.serve_with_short_timeouts();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        let member = &server.member;
         let path = "/etcdserverpb.Lease/LeaseTimeToLive";
         let request = pb::LeaseTimeToLiveRequest { id: 5, keys: true };
 
         let keys = vec![Bytes::from_static(b"k")];
-        member.queue_peer_response(Ok(PeerCallResponse::LeaseTimes {
+        leader.link().queue_response(Ok(PeerCallResponse::LeaseTimes {
             ttl: 8,
             granted: 60,
             keys: keys.clone(),
@@ -297,50 +282,56 @@ fn follower_forwards_lease_time_to_live_to_leader() {
             (ttl_response.id, ttl_response.ttl, ttl_response.granted_ttl, ttl_response.keys),
             (5, 8, 60, keys)
         );
-        assert!(ttl_response.header.is_some_and(|header| header.member_id == MEMBER_ID));
+        assert!(ttl_response.header.is_some_and(|header| header.member_id == 0xb));
 
         for not_found_result in [
             Ok(PeerCallResponse::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() }),
             peer_error(404, "lease not found"),
         ] {
-            member.queue_peer_response(not_found_result);
+            leader.link().queue_response(not_found_result);
             let ttl_response: pb::LeaseTimeToLiveResponse = client.call(path, &request).await.ok();
             assert_eq!((ttl_response.id, ttl_response.ttl, ttl_response.granted_ttl), (5, -1, 0));
         }
 
-        member.state.raft_status.lock().leader = MemberId::NONE;
-        let response = member.with_short_timeout(client.call(path, &request)).await;
+        server.lose_leader().await;
+        let client = GrpcClient::connect(&impatient_server.address()).await;
+        let response = client.call(path, &request).await;
         assert_error(&response, errors::NO_LEADER);
     });
 }
 
 #[test]
 fn lease_time_to_live_waits_for_applier_but_keepalive_does_not() {
-    let server = start_leader_with_peers(&[0xb]);
-    *server.member.state.read_error.lock() = Some(errors::LEADER_CHANGED.status());
+    let [server, follower] = TestMember::start_cluster();
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let decode_ttl = |response: GrpcResponse| response.ok::<pb::LeaseKeepAliveResponse>().ttl;
+        server.grant_lease(1, "k").await;
+        // The first renewal confirms the leadership for half an election timeout.
+        assert_eq!(decode_ttl(renew_lease(&client, 1).await), LEASE_TTL);
+
+        follower.link().set_delivery(Delivery::Paused);
         assert_eq!(
             decode_ttl(renew_lease(&client, 1).await),
-            60,
+            LEASE_TTL,
             "renewing a known lease needs no read index"
         );
 
         let request = pb::LeaseTimeToLiveRequest { id: 1, keys: false };
-        let response = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &request).await;
-        assert_error(&response, errors::LEADER_CHANGED);
+        client.assert_call_waits("/etcdserverpb.Lease/LeaseTimeToLive", &request).await;
 
-        *server.member.state.read_error.lock() = None;
+        follower.link().set_delivery(Delivery::Immediate);
         assert_eq!(decode_ttl(renew_lease(&client, 2).await), 0);
     });
 }
 
 #[test]
 fn move_leader_requires_leader_and_voting_target() {
-    let server = start_leader_with_peers(&[0xb]);
-    server.member.add_peer(0xd, true);
+    let [server, follower] = TestMember::start_cluster();
+    run(server.add_learner(0xd));
+    // A member does not campaign until it has applied all membership changes.
+    run(follower.catch_up());
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -353,13 +344,12 @@ fn move_leader_requires_leader_and_voting_target() {
             );
         }
 
-        let get_transfers = || server.member.state.cluster.leader_transfers.lock().clone();
+        let get_leader = || server.handle.raft_status().leader;
         let reply: pb::MoveLeaderResponse = client.call(path, &move_request(MEMBER_ID)).await.ok();
-        assert_eq!((reply.header, get_transfers()), (None, vec![]));
+        assert_eq!((reply.header, get_leader()), (None, MemberId(MEMBER_ID)));
         let _: pb::MoveLeaderResponse = client.call(path, &move_request(0xb)).await.ok();
-        assert_eq!(get_transfers(), [MemberId(0xb)]);
+        assert_eq!(get_leader(), MemberId(0xb));
 
-        server.member.state.raft_status.lock().leader = MemberId(0xb);
         assert_error(&client.call(path, &move_request(0xb)).await, errors::NOT_LEADER);
     });
 }
@@ -370,7 +360,10 @@ fn downgrade_supports_validate_enable_and_cancel() {
     const ENABLE: i32 = 1;
     const CANCEL: i32 = 2;
 
-    let server = start_leader_with_peers(&[]);
+    let server = TestMember::start();
+    // The leader does not lower the cluster version while a member is unreachable.
+    run(server.add_learner(0xb));
+
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let path = "/etcdserverpb.Maintenance/Downgrade";
@@ -380,7 +373,7 @@ fn downgrade_supports_validate_enable_and_cancel() {
         };
         let decode_version =
             |response: GrpcResponse| response.ok::<pb::DowngradeResponse>().version;
-        let get_downgrade = || server.member.state.cluster.membership.lock().downgrade().clone();
+        let get_downgrade = || server.handle.membership().downgrade().clone();
 
         for action in [VALIDATE, ENABLE] {
             assert_error(
@@ -416,12 +409,17 @@ fn downgrade_supports_validate_enable_and_cancel() {
 
 #[test]
 fn upgrade_is_finalized_at_lowest_version_that_members_report() {
-    let server = start_leader_with_peers(&[0xb, 0xc]);
-    let member = &server.member;
-    member.state.cluster.membership.lock().set_version(Version::major_minor(3, 5));
-    let version_response = |version: &str| {
-        let server = version.parse().expect("a version");
-        Ok(PeerCallResponse::Version { server, cluster: Some(Version::major_minor(3, 5)) })
+    let options = RuntimeOptions {
+        initial_cluster_version: Version::major_minor(3, 5),
+        ..Default::default()
+    };
+    let [server, member_b, member_c] = TestMember::start_cluster_with([
+        Setup::with_options(options),
+        Setup::default(),
+        Setup::default(),
+    ]);
+    let set_version = |member: &TestMember, version: &str| {
+        member.link().server_version = Some(version.parse().expect("a version"));
     };
 
     run(async {
@@ -429,8 +427,8 @@ fn upgrade_is_finalized_at_lowest_version_that_members_report() {
         let status_path = "/mainstaypb.Upgrade/Status";
         let finalize_path = "/mainstaypb.Upgrade/Finalize";
 
-        member.queue_peer_response(version_response("3.5.16"));
-        member.queue_peer_response(Err(PeerCallError::Unreachable("away".into())));
+        set_version(&member_b, "3.5.16");
+        member_c.link().server_version = None;
         let response = client.call(status_path, &mainstaypb::StatusRequest {}).await;
         let upgrade_status: mainstaypb::StatusResponse = response.ok();
         assert_eq!(
@@ -446,14 +444,13 @@ fn upgrade_is_finalized_at_lowest_version_that_members_report() {
             ["member mc (c) does not answer", "member mb (b) runs 3.5.16"]
         );
 
-        member.queue_peer_response(version_response("3.7.5"));
+        set_version(&member_b, "3.7.5");
         let response = client.call(finalize_path, &mainstaypb::FinalizeRequest {}).await;
         let expected_message = "mainstay: the cluster version cannot be finalized: \
                     member mc (c) does not answer";
         response.assert_status(Code::FailedPrecondition, expected_message);
 
-        member.queue_peer_response(version_response("3.7.5"));
-        member.queue_peer_response(version_response("3.6.4"));
+        set_version(&member_c, "3.6.4");
         let response = client.call(finalize_path, &mainstaypb::FinalizeRequest {}).await;
         let finalize_response: mainstaypb::FinalizeResponse = response.ok();
         assert_eq!(
@@ -463,7 +460,7 @@ fn upgrade_is_finalized_at_lowest_version_that_members_report() {
             ),
             ("3.5.0", "3.6.0")
         );
-        let cluster_version = member.state.cluster.membership.lock().version();
+        let cluster_version = server.handle.membership().version();
         assert_eq!(cluster_version, Some(Version::major_minor(3, 6)));
     });
 }

@@ -1,17 +1,18 @@
 //! Tests for gRPC framing over HTTP/2, including malformed requests.
 
 use std::io::Write as _;
-use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::{Method, StatusCode};
-use mainstay_grpc::Code;
+use mainstay_grpc::{Code, errors};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
-use super::client::{GrpcClient, grpc_frame, next_message, read_response, run, wait_until};
-use super::fake::FakeServer;
+use super::client::{
+    GrpcClient, create_watcher_frame, grpc_frame, next_message, read_response, run, wait_until,
+};
+use super::member::{MEMBER_ID, TestMember};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -27,12 +28,15 @@ fn range_request(key: &'static str) -> pb::RangeRequest {
 
 #[test]
 fn grpc_range_returns_value_written_by_put() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let reply: pb::PutResponse = client.call(PUT, &put_request("k", "v")).await.ok();
         let header = reply.header.expect("a header");
-        assert_eq!((header.cluster_id, header.member_id), (0xc, 0xa));
+        assert_eq!(
+            (header.cluster_id, header.member_id),
+            (server.handle.identity().cluster.0, MEMBER_ID)
+        );
         assert_eq!((header.revision, header.raft_term), (2, 2));
 
         let response = client.call(RANGE, &range_request("k")).await;
@@ -45,7 +49,7 @@ fn grpc_range_returns_value_written_by_put() {
 
 #[test]
 fn grpc_message_is_reassembled_from_chunks_of_any_size() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let body = grpc_frame(&put_request("k", vec![9; 300]).encode_to_vec());
@@ -63,7 +67,7 @@ fn grpc_message_is_reassembled_from_chunks_of_any_size() {
 
 #[test]
 fn unknown_grpc_path_returns_unimplemented() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         for (path, text) in [
@@ -81,7 +85,7 @@ fn unknown_grpc_path_returns_unimplemented() {
 
 #[test]
 fn grpc_rejects_invalid_content_type_method_and_timeout() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let request_with_header = |name: &'static str, value: &'static str| {
@@ -128,7 +132,7 @@ fn gzip_frame(message: &[u8]) -> Bytes {
 
 #[test]
 fn gzip_requests_are_decompressed_and_validated() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let gzip_request = |path| {
@@ -163,7 +167,7 @@ fn gzip_requests_are_decompressed_and_validated() {
 
 #[test]
 fn grpc_rejects_unsupported_compression() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let body = grpc_frame(&range_request("k").encode_to_vec());
@@ -189,7 +193,7 @@ fn grpc_rejects_unsupported_compression() {
 
 #[test]
 fn oversized_message_is_rejected_by_length_prefix_alone() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let max_bytes = 1_572_864 + 524_288;
@@ -206,7 +210,7 @@ fn oversized_message_is_rejected_by_length_prefix_alone() {
 
 #[test]
 fn grpc_layer_accepts_value_as_large_as_max_request_bytes() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let value = vec![1; 1_572_864];
@@ -223,13 +227,15 @@ fn grpc_layer_accepts_value_as_large_as_max_request_bytes() {
             stream.send_data(chunk, body.is_empty()).expect("sent");
         }
 
-        let _: pb::PutResponse = read_response(response).await.ok();
+        // This error comes from the member, whose limit covers the whole log entry.
+        let error = errors::REQUEST_TOO_LARGE;
+        read_response(response).await.assert_status(error.code, error.message);
     });
 }
 
 #[test]
 fn malformed_message_returns_internal_error() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let response = client.send(client.request(RANGE), grpc_frame(b"\x0a\xff")).await;
@@ -251,64 +257,71 @@ fn malformed_message_returns_internal_error() {
 
 #[test]
 fn grpc_timeout_fails_call_and_drops_handler() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
+    let _stall = server.stall_disk();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let mut request = client.request(PUT);
         request.headers_mut().insert("grpc-timeout", "20m".parse().expect("a value"));
-        let body = grpc_frame(&put_request("hang", "").encode_to_vec());
+        let body = grpc_frame(&put_request("k", "").encode_to_vec());
 
         let response = client.send(request, body).await;
         response.assert_status(Code::DeadlineExceeded, "context deadline exceeded");
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| server.handle.proposals_pending() == 0).await;
     });
 }
 
 #[test]
 fn stream_reset_drops_handler() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
+    let _stall = server.stall_disk();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let (_response, mut stream) = client.open(client.request(PUT)).await;
-        stream.send_data(grpc_frame(&put_request("hang", "").encode_to_vec()), true).expect("sent");
-        wait_until(|| server.member.hung_handlers() == 1).await;
+        stream.send_data(grpc_frame(&put_request("k", "").encode_to_vec()), true).expect("sent");
+        wait_until(|| server.handle.proposals_pending() == 1).await;
         stream.send_reset(h2::Reason::CANCEL);
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| server.handle.proposals_pending() == 0).await;
 
         // The same holds for a streaming call that is reset before its first response.
         let (_response, mut stream) = client.open(client.request(WATCH)).await;
-        stream.send_data(grpc_frame(b"hang"), false).expect("sent");
-        wait_until(|| server.member.hung_handlers() == 1).await;
+        wait_until(|| server.watch_stream_count() == 1).await;
         stream.send_reset(h2::Reason::CANCEL);
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| server.watch_stream_count() == 0).await;
     });
 }
 
 #[test]
 fn bidi_stream_responds_to_each_complete_message() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        let (response, mut stream) = client.open(client.request(WATCH)).await;
-        stream.send_data(grpc_frame(b"one"), false).expect("sent");
+        let renewal_frame = |id| grpc_frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec());
+        let (response, mut stream) =
+            client.open(client.request("/etcdserverpb.Lease/LeaseKeepAlive")).await;
+        stream.send_data(renewal_frame(1), false).expect("sent");
         let mut body = response.await.expect("headers come with the first message").into_body();
         let mut buffer = BytesMut::new();
-        assert_eq!(next_message(&mut body, &mut buffer).await.as_deref(), Some(&b"one"[..]));
+        let mut next_lease_id = async || {
+            let message = next_message(&mut body, &mut buffer).await?;
+            Some(pb::LeaseKeepAliveResponse::decode(message).expect("a response").id)
+        };
+        assert_eq!(next_lease_id().await, Some(1));
 
         // Send two messages and the beginning of a third in one frame.
         let mut batch = BytesMut::new();
-        for text in [&b"two"[..], b"three", b"four"] {
-            batch.extend_from_slice(&grpc_frame(text));
+        for id in [2, 3, 4] {
+            batch.extend_from_slice(&renewal_frame(id));
         }
-        let last_bytes = batch.split_off(batch.len() - 3);
+        let last_bytes = batch.split_off(batch.len() - 1);
         stream.send_data(batch.freeze(), false).expect("sent");
-        assert_eq!(next_message(&mut body, &mut buffer).await.as_deref(), Some(&b"two"[..]));
-        assert_eq!(next_message(&mut body, &mut buffer).await.as_deref(), Some(&b"three"[..]));
+        assert_eq!(next_lease_id().await, Some(2));
+        assert_eq!(next_lease_id().await, Some(3));
 
         stream.send_data(last_bytes.freeze(), true).expect("sent");
-        assert_eq!(next_message(&mut body, &mut buffer).await.as_deref(), Some(&b"four"[..]));
+        assert_eq!(next_lease_id().await, Some(4));
 
-        assert_eq!(next_message(&mut body, &mut buffer).await, None);
+        assert_eq!(next_lease_id().await, None);
         let trailers = body.trailers().await.expect("readable").expect("trailers");
         assert_eq!(trailers["grpc-status"], "0");
     });
@@ -316,21 +329,27 @@ fn bidi_stream_responds_to_each_complete_message() {
 
 #[test]
 fn unread_response_stream_applies_backpressure_to_handler() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let (response, mut stream) = client.open(client.request(WATCH)).await;
-        stream.send_data(grpc_frame(b"flood"), false).expect("sent");
+        stream.send_data(create_watcher_frame(), false).expect("sent");
         let mut body = response.await.expect("a response").into_body();
 
         // The handler has 4 MiB to send, and waits for the flow control window.
-        assert_eq!(server.member.state.hung_handlers.load(Ordering::SeqCst), 1);
+        for _ in 0..64 {
+            server.put("k", vec![7; 64 << 10]).await;
+        }
+        let sent_responses = || server.handle.stats().watch_send.counts().iter().sum::<u64>();
+        let sent_while_unread = sent_responses();
+        assert!(sent_while_unread < 32, "{sent_while_unread}");
 
         let mut buffer = BytesMut::new();
-        for _ in 0..4096 {
+        let mut event_count = 0;
+        while event_count < 64 {
             let message = next_message(&mut body, &mut buffer).await.expect("a message");
-            assert_eq!(message.len(), 1024);
+            event_count += pb::WatchResponse::decode(message).expect("a response").events.len();
         }
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| sent_responses() > sent_while_unread).await;
     });
 }

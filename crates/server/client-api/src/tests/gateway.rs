@@ -7,8 +7,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 
 use super::client::{HttpResponse, TIMEOUT, http_get, run, send_http1, wait_until};
-use super::fake::{FakeServer, local_config};
-use super::real_member::RealMember;
+use super::member::{TestMember, local_config};
 use crate::serve::ServerConfig;
 
 /// Sends a POST on a new connection, and parses the response body as JSON.
@@ -36,11 +35,11 @@ async fn post_json_with_headers(
 
 #[test]
 fn gateway_serves_kv_and_lease_calls_as_json() {
-    let member = RealMember::start("gateway-calls");
+    let member = TestMember::start();
     run(async {
         let call_gateway = async |path: &str, body: &str| {
             let HttpResponse { status, head, body: mut response } =
-                post_json(&member.address, path, body).await;
+                post_json(&member.address(), path, body).await;
             assert!(head.contains("content-type: application/json"), "{head}");
 
             // Remove the response header, whose IDs differ between runs.
@@ -89,7 +88,7 @@ fn gateway_serves_kv_and_lease_calls_as_json() {
 
 #[test]
 fn gateway_returns_errors_as_json() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let post_for_error = async |path: &str, body: &str| {
             let HttpResponse { status, body: response, .. } =
@@ -106,8 +105,13 @@ fn gateway_returns_errors_as_json() {
             assert_eq!(post_for_error("/v3/kv/range", body).await, empty_key_error, "{body}");
         }
 
+        let compaction = r#"{"revision":1}"#;
+        post_json(&server.address(), "/v3/kv/compaction", compaction).await;
         let compacted_error = "etcdserver: mvcc: required revision has been compacted".to_owned();
-        assert_eq!(post_for_error("/v3/kv/compaction", "{}").await, (400, 11, compacted_error));
+        assert_eq!(
+            post_for_error("/v3/kv/compaction", compaction).await,
+            (400, 11, compacted_error)
+        );
         let lease_error = "etcdserver: requested lease not found".to_owned();
         assert_eq!(post_for_error("/v3/lease/revoke", "{}").await, (404, 5, lease_error));
 
@@ -129,9 +133,9 @@ fn gateway_returns_errors_as_json() {
 
 #[test]
 fn gateway_maps_headers_to_grpc_metadata() {
-    let server = FakeServer::start_default();
+    let [_leader, server] = TestMember::start_cluster();
     let no_leader_error = "etcdserver: no leader";
-    server.member.state.raft_status.lock().leader = mainstay_types::MemberId::NONE;
+    run(server.lose_leader());
 
     run(async {
         let range_with_headers = async |headers: &str| {
@@ -149,28 +153,30 @@ fn gateway_maps_headers_to_grpc_metadata() {
             range_with_headers("Grpc-Timeout: soon\r\n").await;
         assert_eq!((status, &response["message"]), (400, &json!("invalid grpc-timeout: soon")));
 
-        let hanging_put = r#"{"key":"aGFuZw=="}"#;
+        // The put waits for a leader.
+        let hanging_put = r#"{"key":"YQ=="}"#;
         let timeout_header = "Grpc-Timeout: 20m\r\n";
         let HttpResponse { status, body: response, .. } =
             post_json_with_headers(&server.address(), "/v3/kv/put", timeout_header, hanging_put)
                 .await;
         assert_eq!((status, &response["code"]), (504, &json!(4)));
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| server.handle.proposals_pending() == 0).await;
     });
 }
 
 #[test]
 fn gateway_cancels_call_when_client_disconnects() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
+    let _stall = server.stall_disk();
     run(async {
         let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
-        let request = "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\ncontent-length: 18\r\n\r\n\
-                       {\"key\":\"aGFuZw==\"}";
+        let request = "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\ncontent-length: 14\r\n\r\n\
+                       {\"key\":\"YQ==\"}";
         socket.write_all(request.as_bytes()).await.expect("sent");
-        wait_until(|| server.member.hung_handlers() == 1).await;
+        wait_until(|| server.handle.proposals_pending() == 1).await;
 
         drop(socket);
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| server.handle.proposals_pending() == 0).await;
     });
 }
 
@@ -196,18 +202,18 @@ async fn open_stream(address: &str, path: &str, body: &str) -> BufReader<TcpStre
 
 #[test]
 fn gateway_watch_streams_events_after_request_body_is_complete() {
-    let member = RealMember::start("gateway-watch");
+    let member = TestMember::start();
     run(async {
         let create_requests =
             r#"{"create_request":{"key":"YQ=="}} {"create_request":{"key":"Yg=="}}"#;
-        let mut watch = open_stream(&member.address, "/v3/watch", create_requests).await;
+        let mut watch = open_stream(&member.address(), "/v3/watch", create_requests).await;
         for id in [None, Some("1")] {
             let response = read_json_line(&mut watch).await;
             assert_eq!(response["result"]["created"], true);
             assert_eq!(response["result"]["watch_id"].as_str(), id);
         }
 
-        post_json(&member.address, "/v3/kv/put", r#"{"key":"Yg==","value":"PCY+"}"#).await;
+        post_json(&member.address(), "/v3/kv/put", r#"{"key":"Yg==","value":"PCY+"}"#).await;
         let event = read_json_line(&mut watch).await;
         assert_eq!(event["result"]["watch_id"], "1");
         assert_eq!(event["result"]["events"][0]["kv"]["value"], "PCY+");
@@ -215,20 +221,20 @@ fn gateway_watch_streams_events_after_request_body_is_complete() {
         // Invalid JSON stops the reading of requests, but existing watchers continue.
         let invalid_body =
             "{\"create_request\":{\"key\":\"YQ==\"}} nonsense {\"create_request\":{}}";
-        let mut watch = open_stream(&member.address, "/v3/watch", invalid_body).await;
+        let mut watch = open_stream(&member.address(), "/v3/watch", invalid_body).await;
         assert_eq!(read_json_line(&mut watch).await["result"]["created"], true);
-        post_json(&member.address, "/v3/kv/put", r#"{"key":"YQ=="}"#).await;
+        post_json(&member.address(), "/v3/kv/put", r#"{"key":"YQ=="}"#).await;
         assert!(read_json_line(&mut watch).await["result"]["events"].is_array());
     });
 }
 
 #[test]
 fn gateway_keepalive_stream_finishes_after_last_request() {
-    let member = RealMember::start("gateway-streams");
+    let member = TestMember::start();
     run(async {
-        post_json(&member.address, "/v3/lease/grant", r#"{"TTL":60,"ID":"7"}"#).await;
+        post_json(&member.address(), "/v3/lease/grant", r#"{"TTL":60,"ID":"7"}"#).await;
         let mut keepalive =
-            open_stream(&member.address, "/v3/lease/keepalive", r#"{"ID":7}{"ID":"8"}"#).await;
+            open_stream(&member.address(), "/v3/lease/keepalive", r#"{"ID":7}{"ID":"8"}"#).await;
         assert_eq!(read_json_line(&mut keepalive).await["result"]["TTL"], "60");
         assert_eq!(read_json_line(&mut keepalive).await["result"]["TTL"], Value::Null);
 
@@ -242,9 +248,9 @@ fn gateway_keepalive_stream_finishes_after_last_request() {
 
 #[test]
 fn gateway_snapshot_stream_finishes_with_checksum() {
-    let member = RealMember::start("gateway-snapshot");
+    let member = TestMember::start();
     run(async {
-        let socket = TcpStream::connect(&member.address).await.expect("the server listens");
+        let socket = TcpStream::connect(&member.address()).await.expect("the server listens");
         let request = "POST /v3/maintenance/snapshot HTTP/1.1\r\nhost: m\r\n\
                        connection: close\r\ncontent-length: 0\r\n\r\n";
         let HttpResponse { status, body, .. } = send_http1(socket, request).await;
@@ -262,8 +268,9 @@ fn gateway_snapshot_stream_finishes_with_checksum() {
 
 #[test]
 fn gateway_stream_error_sets_http_status_and_error_line() {
-    let server = FakeServer::start_default();
-    server.member.state.raft_status.lock().is_learner = true;
+    let leader = TestMember::start();
+    run(leader.add_learner(0xb));
+    let server = leader.start_learner(0xb, local_config());
 
     run(async {
         let mut watch = open_stream(&server.address(), "/v3/watch", "").await;
@@ -305,8 +312,10 @@ async fn read_http_response(socket: &mut BufReader<TcpStream>) -> (String, Vec<u
 /// Go's server reads up to 256 KiB of an unused body, so that the connection can stay open.
 #[test]
 fn http_error_response_keeps_connection_open() {
-    let server = FakeServer::start(ServerConfig { drain_timeout: TIMEOUT, ..local_config() });
-    server.member.state.raft_status.lock().is_learner = true;
+    let leader = TestMember::start();
+    run(leader.add_learner(0xb));
+    let server =
+        leader.start_learner(0xb, ServerConfig { drain_timeout: TIMEOUT, ..local_config() });
 
     run(async {
         let socket = TcpStream::connect(server.address()).await.expect("the server listens");
@@ -344,7 +353,7 @@ fn http_error_response_keeps_connection_open() {
 
 #[test]
 fn disabled_gateway_returns_not_found() {
-    let server = FakeServer::start(ServerConfig { enable_gateway: false, ..local_config() });
+    let server = TestMember::start_with(ServerConfig { enable_gateway: false, ..local_config() });
     run(async {
         let HttpResponse { status, body, .. } = http_get(&server.address(), "/v3/kv/range").await;
         assert_eq!((status, body.as_str()), (404, "404 page not found\n"));
@@ -382,7 +391,7 @@ async fn send_repeated_body(
 
 #[test]
 fn gateway_rejects_oversized_and_deeply_nested_bodies() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let address = server.address();
 
     run(async {

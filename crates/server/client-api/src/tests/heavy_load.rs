@@ -2,7 +2,6 @@
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::ca::TestCa;
@@ -14,12 +13,10 @@ use super::auth::{enable_auth, log_in};
 use super::client::{
     GrpcClient, TIMEOUT, grpc_frame, http_get, next_message, read_response, run, send_http1,
 };
-use super::fake::{FakeServer, host_port, local_config};
 use super::listeners::create_temp_dir;
+use super::member::{TestMember, host_port, local_config};
 use super::raw_h2::{END_HEADERS, HEADERS, PING, PREFACE, connect_h2, h2_frame};
-use super::real_member::RealMember;
 use super::tls::{client_config, connect_tls, write_cert_files};
-use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -71,7 +68,7 @@ async fn put_concurrently(clients: &[GrpcClient], token: Option<&str>) {
 
 #[test]
 fn concurrent_large_puts_succeed_on_new_connections() {
-    let server = FakeServer::start(load_test_config(16));
+    let server = TestMember::start_with(load_test_config(16));
     let address = server.address();
 
     run(async {
@@ -82,7 +79,7 @@ fn concurrent_large_puts_succeed_on_new_connections() {
 
 #[test]
 fn concurrent_large_puts_succeed_through_gateway() {
-    let server = FakeServer::start(load_test_config(16));
+    let server = TestMember::start_with(load_test_config(16));
     let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(VALUE_BYTES / 3 * 4));
     let head = "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\nconnection: close\r\n";
     let sized_request = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
@@ -101,7 +98,7 @@ fn concurrent_large_puts_succeed_through_gateway() {
 /// The frames of all puts are interleaved, and only a few puts fit into memory at a time.
 #[test]
 fn concurrent_large_puts_succeed_on_single_new_connection() {
-    let server = FakeServer::start(load_test_config(1));
+    let server = TestMember::start_with(load_test_config(1));
     run(async {
         put_concurrently(&vec![GrpcClient::connect(&server.address()).await; WRITERS], None).await;
     });
@@ -109,19 +106,17 @@ fn concurrent_large_puts_succeed_on_single_new_connection() {
 
 #[test]
 fn concurrent_large_puts_succeed_with_token_from_another_connection() {
-    let member = RealMember::start_with_login(
-        "crowd-token",
-        RuntimeOptions::default(),
-        load_test_config(1),
-        LoginAuthenticator::for_tests(),
-    );
+    let member = TestMember::start_with(load_test_config(1));
 
     run(async {
-        let root_client = GrpcClient::connect(&member.address).await;
+        let root_client = GrpcClient::connect(&member.address()).await;
         enable_auth(&root_client).await;
         let token = log_in(&root_client, "root").await;
-        put_concurrently(&vec![GrpcClient::connect(&member.address).await; WRITERS], Some(&token))
-            .await;
+        put_concurrently(
+            &vec![GrpcClient::connect(&member.address()).await; WRITERS],
+            Some(&token),
+        )
+        .await;
     });
 }
 
@@ -149,7 +144,7 @@ async fn assert_open<IO: AsyncRead + AsyncWrite + Unpin>(io: &mut IO) {
 
 #[test]
 fn many_idle_connections_stay_open() {
-    let server = FakeServer::start(load_test_config(2));
+    let server = TestMember::start_with(load_test_config(2));
     let open_connection = async || {
         exchange_prefaces(TcpStream::connect(server.address()).await.expect("the server listens"))
             .await
@@ -165,7 +160,7 @@ fn many_idle_connections_stay_open() {
 fn many_idle_tls_connections_stay_open() {
     let dir = create_temp_dir("crowd-tls");
     let authority = TestCa::new();
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
         handshake_timeout: TIMEOUT,
@@ -187,7 +182,7 @@ fn many_idle_tls_connections_stay_open() {
 
 #[test]
 fn many_connections_with_empty_watch_streams_stay_open() {
-    let server = FakeServer::start(load_test_config(2));
+    let server = TestMember::start_with(load_test_config(2));
     run(async {
         let mut connections = Vec::new();
         for _ in 0..400 {
@@ -209,12 +204,7 @@ fn many_connections_with_empty_watch_streams_stay_open() {
 /// server must keep it open nevertheless.
 #[test]
 fn pooled_health_check_connections_stay_open() {
-    let member = RealMember::start_with_login(
-        "crowd-pool",
-        RuntimeOptions::default(),
-        load_test_config(2),
-        LoginAuthenticator::for_tests(),
-    );
+    let member = TestMember::start_with(load_test_config(2));
     let check_liveness = async |socket: &mut TcpStream| {
         socket.write_all(b"GET /livez HTTP/1.1\r\nhost: m\r\n\r\n").await.expect("sent");
         let mut received_bytes = Vec::new();
@@ -227,10 +217,10 @@ fn pooled_health_check_connections_stay_open() {
     };
 
     run(async {
-        enable_auth(&GrpcClient::connect(&member.address).await).await;
+        enable_auth(&GrpcClient::connect(&member.address()).await).await;
         let mut pool = Vec::new();
         for _ in 0..1_000 {
-            pool.push(TcpStream::connect(&member.address).await.expect("the server listens"));
+            pool.push(TcpStream::connect(&member.address()).await.expect("the server listens"));
             check_liveness(pool.last_mut().expect("just added")).await;
         }
 
@@ -241,7 +231,7 @@ fn pooled_health_check_connections_stay_open() {
 #[test]
 fn health_probes_succeed_at_connection_limit() {
     let metrics_urls = vec!["http://127.0.0.1:0".into()];
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         max_connections: Some(1),
         metrics_urls,
         ..load_test_config(1)
@@ -272,15 +262,10 @@ fn health_probes_succeed_at_connection_limit() {
 #[test]
 fn keepalive_stream_handles_burst_of_small_messages() {
     const RENEWALS: usize = 20_000;
-    let member = RealMember::start_with_login(
-        "crowd-small",
-        RuntimeOptions::default(),
-        load_test_config(1),
-        LoginAuthenticator::for_tests(),
-    );
+    let member = TestMember::start_with(load_test_config(1));
 
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         client.call(STATUS, &pb::StatusRequest {}).await.ok::<pb::StatusResponse>();
         let (response, mut stream) =
             client.open(client.request("/etcdserverpb.Lease/LeaseKeepAlive")).await;
@@ -302,7 +287,7 @@ fn keepalive_stream_handles_burst_of_small_messages() {
 
 #[test]
 fn large_cookies_and_many_headers_are_accepted() {
-    let server = FakeServer::start(load_test_config(1));
+    let server = TestMember::start_with(load_test_config(1));
     let cookie = "c".repeat(40_000);
     let fields = "x-forwarded-for: 10.0.0.1\r\n".repeat(300);
 

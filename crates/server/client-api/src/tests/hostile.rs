@@ -5,7 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::HEADER_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -13,13 +12,11 @@ use tokio::net::TcpStream;
 
 use super::auth::{enable_auth, log_in};
 use super::client::{GrpcClient, TIMEOUT, http_get, run};
-use super::fake::{FakeServer, local_config};
+use super::member::{TestMember, local_config};
 use super::raw_h2::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, PRIORITY, RST_STREAM,
     SETTINGS, connect_h2, h2_frame,
 };
-use super::real_member::RealMember;
-use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
@@ -62,7 +59,7 @@ async fn flood_until_closed(mut socket: TcpStream, payload: &[u8], max_repeats: 
 
 #[test]
 fn control_frame_flood_does_not_starve_other_connections() {
-    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
+    let server = TestMember::start_with(ServerConfig { shards: 1, ..local_config() });
     run(async {
         let good_client = GrpcClient::connect(&server.address()).await;
         let unknown_type = 0xbb;
@@ -92,7 +89,7 @@ fn control_frame_flood_does_not_starve_other_connections() {
 /// The GOAWAY reason matches grpc-go's, whose clients ping less often after receiving it.
 #[test]
 fn ping_flood_triggers_goaway_with_too_many_pings() {
-    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
+    let server = TestMember::start_with(ServerConfig { shards: 1, ..local_config() });
     run(async {
         // Without an active call, only the first ping is allowed. Three more trigger GOAWAY.
         let mut socket = connect_h2(&server.address()).await;
@@ -116,7 +113,7 @@ fn ping_flood_triggers_goaway_with_too_many_pings() {
 
 #[test]
 fn oversized_headers_close_connection() {
-    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
+    let server = TestMember::start_with(ServerConfig { shards: 1, ..local_config() });
     run(async {
         let good_client = GrpcClient::connect(&server.address()).await;
         let mut socket = connect_h2(&server.address()).await;
@@ -174,7 +171,7 @@ async fn call_gets_response(socket: &mut TcpStream, stream_id: u32) -> bool {
 /// kube-apiserver's deadlines expired.
 #[test]
 fn trusted_connection_survives_burst_of_reset_calls() {
-    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
+    let server = TestMember::start_with(ServerConfig { shards: 1, ..local_config() });
     run(async {
         let mut socket = connect_h2(&server.address()).await;
 
@@ -192,7 +189,7 @@ fn config_with_max_connections(max: usize) -> ServerConfig {
 
 #[test]
 fn silent_connections_are_evicted_at_connection_limit() {
-    let server = FakeServer::start(config_with_max_connections(5));
+    let server = TestMember::start_with(config_with_max_connections(5));
     run(async {
         let good_client = GrpcClient::connect(&server.address()).await;
         assert_served(&good_client).await;
@@ -225,25 +222,17 @@ fn silent_connections_are_evicted_at_connection_limit() {
 /// not protect the connection from eviction, whatever headers the request carries.
 #[test]
 fn unauthenticated_connections_are_evicted_at_connection_limit() {
-    for (name, request_line) in
-        [("get", "GET /version"), ("options", "OPTIONS /v3/auth/authenticate")]
-    {
-        let name = format!("untrusted-{name}");
+    for request_line in ["GET /version", "OPTIONS /v3/auth/authenticate"] {
         let config = config_with_max_connections(6);
-        let member = RealMember::start_with_login(
-            &name,
-            RuntimeOptions::default(),
-            config,
-            LoginAuthenticator::for_tests(),
-        );
+        let member = TestMember::start_with(config);
         run(async {
-            let root_client = GrpcClient::connect(&member.address).await;
+            let root_client = GrpcClient::connect(&member.address()).await;
             enable_auth(&root_client).await;
 
             let mut attackers = Vec::new();
             for _ in 0..6 {
                 let mut socket =
-                    TcpStream::connect(&member.address).await.expect("the connection is queued");
+                    TcpStream::connect(&member.address()).await.expect("the connection is queued");
                 let request = format!(
                     "{request_line} HTTP/1.1\r\nhost: m\r\ntoken: x\r\nauthorization: x\r\n\r\n"
                 );
@@ -251,7 +240,7 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
                 attackers.push(socket);
             }
 
-            let client = GrpcClient::connect(&member.address).await;
+            let client = GrpcClient::connect(&member.address()).await;
             log_in(&client, "root").await;
         });
     }
@@ -260,34 +249,28 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
 #[test]
 fn health_check_with_forged_token_does_not_protect_connection_from_eviction() {
     let config = config_with_max_connections(6);
-    let authenticator = LoginAuthenticator::for_tests();
-    let member = RealMember::start_with_login(
-        "forged-token",
-        RuntimeOptions::default(),
-        config,
-        authenticator,
-    );
+    let member = TestMember::start_with(config);
 
     run(async {
-        let root_client = GrpcClient::connect(&member.address).await;
+        let root_client = GrpcClient::connect(&member.address()).await;
         enable_auth(&root_client).await;
 
         let mut attackers = Vec::new();
         for _ in 0..5 {
-            let client = GrpcClient::connect(&member.address).await;
+            let client = GrpcClient::connect(&member.address()).await;
             let mut health_check = client.request("/grpc.health.v1.Health/Check");
             health_check.headers_mut().insert("token", http::HeaderValue::from_static("x"));
             assert_eq!(client.send(health_check, super::client::grpc_frame(&[])).await.code, 0);
             attackers.push(client);
         }
 
-        log_in(&GrpcClient::connect(&member.address).await, "root").await;
+        log_in(&GrpcClient::connect(&member.address()).await, "root").await;
     });
 }
 
 #[test]
 fn trusted_connections_are_not_evicted_at_connection_limit() {
-    let server = FakeServer::start(config_with_max_connections(8));
+    let server = TestMember::start_with(config_with_max_connections(8));
     run(async {
         let mut trusted_clients = Vec::new();
         for _ in 0..3 {
@@ -314,7 +297,8 @@ fn trusted_connections_are_not_evicted_at_connection_limit() {
 #[test]
 fn stalled_request_bodies_are_evicted_to_admit_large_put() {
     let stall_timeout = Duration::from_millis(500);
-    let server = FakeServer::start(ServerConfig { shards: 1, stall_timeout, ..local_config() });
+    let server =
+        TestMember::start_with(ServerConfig { shards: 1, stall_timeout, ..local_config() });
 
     run(async {
         let mut attackers = tokio::task::JoinSet::new();

@@ -1,31 +1,40 @@
 //! Tests for the HTTP endpoints and their bodies.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_grpc::errors;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_member_runtime::stats::StuckThreads;
-use mainstay_proto::etcdserverpb::AlarmMember;
-use mainstay_types::MemberId;
+use mainstay_proto::etcdserverpb::AlarmType;
+use mainstay_types::Version;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::client::{HttpResponse, http_get, run, send_http1};
-use super::fake::{FakeMember, FakeServer, host_port, local_config};
+use super::client::{GrpcClient, HttpResponse, http_get, put_request, run, send_http1};
+use super::member::{Setup, TestMember, TestServer, host_port, local_config};
 use crate::http::HttpAccessPolicy;
 use crate::serve::ServerConfig;
 
 #[test]
 fn version_endpoint_returns_json_without_trailing_newline() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let HttpResponse { status, head, body } = run(http_get(&server.address(), "/version"));
     assert_eq!(status, 200);
     assert!(head.contains("content-type: application/json"));
-    assert_eq!(body, r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"unknown"}"#);
+    assert_eq!(body, r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
+
+    let options = RuntimeOptions {
+        initial_cluster_version: Version::major_minor(3, 5),
+        ..Default::default()
+    };
+    let server = Setup::with_options(options).start();
+    let body = run(http_get(&server.address(), "/version")).body;
+    assert_eq!(body, r#"{"etcdserver":"3.7.5","etcdcluster":"3.5.0","storage":"unknown"}"#);
 }
 
 #[test]
 fn http_redirects_to_normalized_path() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     for (path, normalized_path) in [
         ("//health", "/health"),
         ("/a/../health/.?x=1", "/health?x=1"),
@@ -46,7 +55,7 @@ fn http_redirects_to_normalized_path() {
 /// Scripts grep for headers such as `X-Etcd-Index` and `Content-Type`, so case matters.
 #[test]
 fn http_header_names_use_upstream_capitalization() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let response = run(async {
         let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
         let request = b"GET /version HTTP/1.1\r\nhost: m\r\nconnection: close\r\n\r\n";
@@ -63,71 +72,96 @@ fn http_header_names_use_upstream_capitalization() {
 
 #[test]
 fn health_endpoint_checks_alarms_leader_and_read_in_order() {
-    let server = FakeServer::start_default();
-    let address = server.address();
+    let [_leader, server] = TestMember::start_cluster();
+    let impatient_server = server.serve_with_short_timeouts();
 
     run(async {
         let healthy_response = (200, r#"{"health":"true","reason":""}"#.to_owned());
-        let get_health = async |query: &str| {
+        let get_health = async |server: &TestServer, query: &str| {
             let HttpResponse { status, head, body } =
-                http_get(&address, &format!("/health{query}")).await;
+                http_get(&server.address(), &format!("/health{query}")).await;
             assert!(head.contains("content-type: text/plain; charset=utf-8"));
             assert_eq!(head.contains("x-content-type-options: nosniff"), status != 200);
             (status, body)
         };
         let unhealthy_response =
             |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
-        assert_eq!(get_health("").await, healthy_response);
+        assert_eq!(get_health(&server, "").await, healthy_response);
 
-        *server.member.state.read_error.lock() = Some(errors::TIMEOUT.status());
+        server.link().drops_reads = true;
         assert_eq!(
-            get_health("").await,
+            get_health(&impatient_server, "").await,
             unhealthy_response("RANGE ERROR:etcdserver: request timed out")
         );
-        assert_eq!(get_health("?serializable=true").await, healthy_response);
+        assert_eq!(get_health(&server, "?serializable=true").await, healthy_response);
 
-        *server.member.state.read_error.lock() = None;
-        *server.member.state.log_error.lock() = Some(errors::TIMEOUT.status());
+        server.raise_alarm(AlarmType::Nospace).await;
+        server.lose_leader().await;
+        for query in ["", "?serializable=true"] {
+            assert_eq!(get_health(&server, query).await, unhealthy_response("ALARM NOSPACE"));
+        }
         assert_eq!(
-            get_health("").await,
-            unhealthy_response("RANGE ERROR:etcdserver: request timed out")
+            get_health(&server, "?exclude=NOSPACE").await,
+            unhealthy_response("RAFT NO LEADER")
         );
         assert_eq!(
-            get_health("?serializable=true").await,
-            healthy_response,
-            "a stalled log does not fail the liveness check"
+            get_health(&server, "?serializable=true&exclude=NOSPACE").await,
+            healthy_response
         );
+    });
+}
 
-        server.member.state.raft_status.lock().leader = MemberId::NONE;
-        assert_eq!(get_health("").await, unhealthy_response("RAFT NO LEADER"));
-        assert_eq!(get_health("?serializable=true").await, healthy_response);
+#[test]
+fn stalled_wal_fails_readiness_but_not_liveness() {
+    let member = TestMember::start();
+    let server = member.serve_with_short_timeouts();
+    let _stall = member.stall_disk();
+    let address = server.address();
 
-        server.member.state.alarms.lock().push(AlarmMember { member_id: 1, alarm: 1 });
-        assert_eq!(get_health("?serializable=true").await, unhealthy_response("ALARM NOSPACE"));
-        assert_eq!(get_health("?serializable=true&exclude=NOSPACE").await, healthy_response);
+    run(async {
+        let client = GrpcClient::connect(&address).await;
+        let failure = loop {
+            // The check passes until a write has reached the WAL.
+            client.assert_call_waits("/etcdserverpb.KV/Put", &put_request("k", "v")).await;
+            let response = http_get(&address, "/readyz/linearizable_read").await;
+            if response.status != 200 {
+                break response;
+            }
+        };
+        let failure_body = "[-]linearizable_read failed: etcdserver: request timed out\n\n";
+        assert_eq!((failure.status, failure.body.as_str()), (503, failure_body));
+
+        let HttpResponse { status, body, .. } = http_get(&address, "/health").await;
+        assert_eq!(status, 503);
+        // On a slow machine, the watchdog may already have reported the stall.
+        let reasons = ["RANGE ERROR:etcdserver: request timed out", "RANGE ERROR:stuck threads"];
+        assert!(reasons.iter().any(|reason| body.contains(reason)), "{body}");
+
+        for path in ["/livez", "/health?serializable=true"] {
+            assert_eq!(http_get(&address, path).await.status, 200, "{path}");
+        }
     });
 }
 
 #[test]
 fn stuck_thread_fails_readiness_first_and_liveness_later() {
-    let server = FakeServer::start_default();
-    let set_stuck_threads = |is_long| {
+    let server = TestMember::start();
+    let watchdog_result = &server.handle.stats().stuck;
+    let get_probe_while_stuck = async |path, fails_liveness| {
         let names = vec!["apply".to_owned(), "watch".to_owned()];
-        server
-            .member
-            .state
-            .stats
-            .stuck
-            .store(StuckThreads { names, fails_liveness: is_long }.into());
+        let stuck_threads = Arc::new(StuckThreads { names, fails_liveness });
+        // The watchdog replaces its result every second, so retry if that happened meanwhile.
+        loop {
+            watchdog_result.store(Arc::clone(&stuck_threads));
+            let HttpResponse { status, body, .. } = http_get(&server.address(), path).await;
+            if Arc::ptr_eq(&watchdog_result.load(), &stuck_threads) {
+                return (status, body.trim_end().to_owned());
+            }
+        }
     };
 
     run(async {
-        let get_probe = async |path| {
-            let HttpResponse { status, body, .. } = http_get(&server.address(), path).await;
-            (status, body.trim_end().to_owned())
-        };
-
-        set_stuck_threads(false);
+        let get_probe = |path| get_probe_while_stuck(path, false);
         assert_eq!(
             get_probe("/readyz").await,
             (503, "[-]progress failed: stuck threads: apply, watch".into())
@@ -137,7 +171,7 @@ fn stuck_thread_fails_readiness_first_and_liveness_later() {
             assert_eq!(get_probe(path).await.0, 200, "{path}");
         }
 
-        set_stuck_threads(true);
+        let get_probe = |path| get_probe_while_stuck(path, true);
         assert_eq!(
             get_probe("/livez").await,
             (503, "[-]progress failed: stuck threads: apply, watch".into())
@@ -148,7 +182,7 @@ fn stuck_thread_fails_readiness_first_and_liveness_later() {
 
 #[test]
 fn livez_and_readyz_report_individual_checks() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let address = server.address();
 
     run(async {
@@ -169,19 +203,16 @@ fn livez_and_readyz_report_individual_checks() {
                        [+]linearizable_read ok\n[+]non_learner ok\nok\n";
         assert_eq!(get_probe("/readyz?verbose").await, (200, verbose_body.into()));
 
-        *server.member.state.log_error.lock() = Some(errors::TIMEOUT.status());
-        let failure_body = "[-]linearizable_read failed: etcdserver: request timed out\n\n";
-        assert_eq!(get_probe("/readyz/linearizable_read").await, (503, failure_body.into()));
-        assert_eq!(get_probe("/livez").await, (200, "ok\n".into()));
-
-        *server.member.state.log_error.lock() = None;
-        server.member.state.raft_status.lock().is_learner = true;
+        server.add_learner(0xb).await;
+        let learner = server.start_learner(0xb, local_config());
+        let response = http_get(&learner.address(), "/readyz/non_learner").await;
         let failure_body = "[-]non_learner failed: not supported for learner\n\n";
-        assert_eq!(get_probe("/readyz/non_learner").await, (503, failure_body.into()));
-        let path_with_excludes = "/readyz?exclude=non_learner&exclude=nope";
-        assert_eq!(get_probe(path_with_excludes).await, (200, "ok\n".into()));
+        assert_eq!((response.status, response.body.as_str()), (503, failure_body));
+        let response =
+            http_get(&learner.address(), "/readyz?exclude=non_learner&exclude=nope").await;
+        assert_eq!((response.status, response.body.as_str()), (200, "ok\n"));
 
-        server.member.state.alarms.lock().push(AlarmMember { member_id: 1, alarm: 2 });
+        server.raise_alarm(AlarmType::Corrupt).await;
         let failure_body = "[-]data_corruption failed: alarm activated: CORRUPT\n\n";
         assert_eq!(get_probe("/readyz/data_corruption").await, (503, failure_body.into()));
     });
@@ -189,7 +220,7 @@ fn livez_and_readyz_report_individual_checks() {
 
 #[test]
 fn http_endpoints_reject_post_with_405() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         for path in ["/health", "/version", "/readyz", "/debug/vars"] {
             let socket = TcpStream::connect(server.address()).await.expect("the server listens");
@@ -205,7 +236,7 @@ fn http_endpoints_reject_post_with_405() {
 
 #[test]
 fn unknown_http_path_returns_404() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         for path in ["/", "/nope", "/v3", "/v3alpha/kv/range", "/v2/keys", "/raft/probing"] {
             let HttpResponse { status, body, .. } = http_get(&server.address(), path).await;
@@ -216,7 +247,7 @@ fn unknown_http_path_returns_404() {
 
 #[test]
 fn debug_vars_returns_raft_status_as_json() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let HttpResponse { status, body, .. } = run(http_get(&server.address(), "/debug/vars"));
     assert_eq!(status, 200);
     let vars: serde_json::Value = serde_json::from_str(&body).expect("JSON");
@@ -227,7 +258,7 @@ fn debug_vars_returns_raft_status_as_json() {
 
 #[test]
 fn cors_preflight_allows_any_origin_by_default() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let socket = TcpStream::connect(server.address()).await.expect("the server listens");
         let request = "OPTIONS /nope HTTP/1.1\r\nhost: m\r\nconnection: close\r\n\r\n";
@@ -242,7 +273,7 @@ fn cors_preflight_allows_any_origin_by_default() {
 fn unlisted_host_gets_misdirected_request_error() {
     let access_policy =
         HttpAccessPolicy { hosts: vec!["good".into()], origins: vec!["http://o".into()] };
-    let server = FakeServer::start(ServerConfig { access: access_policy, ..local_config() });
+    let server = TestMember::start_with(ServerConfig { access: access_policy, ..local_config() });
 
     run(async {
         let get_with_host = async |host: &str| {
@@ -266,7 +297,7 @@ fn unlisted_host_gets_misdirected_request_error() {
 
 #[test]
 fn each_listener_serves_only_its_own_paths() {
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         client_http_urls: vec!["http://127.0.0.1:0".into()],
         metrics_urls: vec!["http://127.0.0.1:0".into()],
         peer_urls: vec!["http://127.0.0.1:0".into()],
@@ -287,9 +318,9 @@ fn each_listener_serves_only_its_own_paths() {
 
         let HttpResponse { status, head, body } = http_get(&peer_address, "/members").await;
         assert_eq!(status, 200);
-        assert!(head.contains("x-etcd-cluster-id: c"));
-        let expected = "[{\"id\":10,\"peerURLs\":[\"http://localhost:2380\"],\"name\":\"m1\",\
-                        \"clientURLs\":[\"http://localhost:2379\"]}]\n";
+        assert!(head.contains(&format!("x-etcd-cluster-id: {}", server.handle.identity().cluster)));
+        let expected = "[{\"id\":10,\"peerURLs\":[\"http://ma:2380\"],\"name\":\"ma\",\
+                        \"clientURLs\":[\"http://ma:2379\"]}]\n";
         assert_eq!(body, expected);
 
         let body = http_get(&peer_address, "/raft/probing").await.body;
@@ -306,7 +337,7 @@ fn header_timeout_applies_to_incomplete_headers_but_not_idle_connection() {
     // The first bytes have a deadline too, so they are sent before the server accepts connections.
     let mut early_socket = None;
     let config = ServerConfig { header_timeout, ..local_config() };
-    let _server = FakeServer::start_with(FakeMember::default(), config, |server| {
+    let _server = Setup::with_config(config).start_customized(|server| {
         let address = host_port(&server.client_urls()[0]);
         let mut socket = std::net::TcpStream::connect(address).expect("the server listens");
         std::io::Write::write_all(&mut socket, request.as_bytes()).expect("sent");
@@ -354,9 +385,8 @@ fn header_timeout_applies_to_incomplete_headers_but_not_idle_connection() {
 fn member_is_live_but_not_ready_before_accepting_clients() {
     let (ready_sender, accepts_clients) = tokio::sync::watch::channel(false);
     let config = ServerConfig { metrics_urls: vec!["http://127.0.0.1:0".into()], ..local_config() };
-    let server = FakeServer::start_with(FakeMember::default(), config, |server| {
-        server.accept_clients_when(accepts_clients)
-    });
+    let server = Setup::with_config(config)
+        .start_customized(|server| server.accept_clients_when(accepts_clients));
     let address = host_port(&server.metrics_urls[0]);
 
     run(async {

@@ -8,10 +8,12 @@ use mainstay_testing::TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::client::{GrpcClient, grpc_frame, http_get, run, send_http1, wait_until};
-use super::fake::{FakeServer, local_config};
+use super::client::{
+    GrpcClient, create_watcher_frame, grpc_frame, http_get, run, send_http1, wait_until,
+};
+use super::member::{TestMember, local_config};
 use super::raw_h2::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, h2_frame};
-use crate::serve::{ApiServer, BindError, ServerConfig};
+use crate::serve::{BindError, BoundListeners, ServerConfig};
 
 fn status_request() -> pb::StatusRequest {
     pb::StatusRequest {}
@@ -25,7 +27,7 @@ const HPACK_STATUS_400: u8 = 0x8c;
 
 #[test]
 fn single_port_serves_grpc_and_http() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let reply: pb::StatusResponse = client.call(STATUS, &status_request()).await.ok();
@@ -37,7 +39,7 @@ fn single_port_serves_grpc_and_http() {
 /// Upstream ignores `:authority`, whereas the h2 crate rejects invalid values by default.
 #[test]
 fn grpc_accepts_any_authority_header() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
 
     // Encode the header name as a literal, as the C gRPC library does, or as an HPACK index.
     let encode_with_literal_name = |authority: &str| {
@@ -65,7 +67,7 @@ fn grpc_accepts_any_authority_header() {
 /// Since version 1.83.2, grpc-go also rejects requests that have neither header.
 #[test]
 fn grpc_rejects_request_without_authority_or_host() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let path = b"\x83\x45\x20/etcdserverpb.Maintenance/Status\x86";
     let host = b"\x66\x06m:2379";
 
@@ -79,7 +81,7 @@ fn grpc_rejects_request_without_authority_or_host() {
 
 /// Makes a call with the HPACK-encoded `headers` plus the standard gRPC headers. Returns the
 /// first byte of the response headers, which encodes the HTTP status.
-async fn call_with_raw_headers(server: &FakeServer, headers: &[u8]) -> Option<u8> {
+async fn call_with_raw_headers(server: &TestMember, headers: &[u8]) -> Option<u8> {
     let headers = [headers, b"\x5f\x10application/grpc\x40\x02te\x08trailers"].concat();
     let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
 
@@ -109,7 +111,7 @@ async fn read_first_header_byte(socket: &mut TcpStream) -> Option<u8> {
 
 #[test]
 fn protocol_detection_handles_request_sent_byte_by_byte() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
         socket.set_nodelay(true).expect("the socket option is set");
@@ -130,7 +132,7 @@ fn unix_listener_replaces_stale_file_and_serves_requests() {
     std::fs::write(&path, "left by somebody").expect("written");
 
     let url = format!("unix://{}", path.display());
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         client_urls: vec![url.clone()],
         ..ServerConfig::default()
     });
@@ -154,7 +156,7 @@ fn unix_listener_replaces_stale_file_and_serves_requests() {
 fn connection_over_limit_waits_for_free_slot() {
     let config =
         ServerConfig { max_connections: Some(1), stall_timeout: TIMEOUT, ..local_config() };
-    let server = FakeServer::start(config);
+    let server = TestMember::start_with(config);
 
     run(async {
         let first_client = GrpcClient::connect(&server.address()).await;
@@ -176,16 +178,15 @@ fn connection_over_limit_waits_for_free_slot() {
 
 #[test]
 fn call_waits_while_max_concurrent_streams_are_open() {
-    let server = FakeServer::start(ServerConfig { max_concurrent_streams: 1, ..local_config() });
+    let server =
+        TestMember::start_with(ServerConfig { max_concurrent_streams: 1, ..local_config() });
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
 
         // The client knows the limit after the first response.
         let _: pb::StatusResponse = client.call(STATUS, &status_request()).await.ok();
-        let (_response, mut stream) =
-            client.open(client.request("/etcdserverpb.Watch/Watch")).await;
-        stream.send_data(grpc_frame(b"hang"), false).expect("sent");
-        wait_until(|| server.member.hung_handlers() == 1).await;
+        let (_response, _stream) = client.open(client.request("/etcdserverpb.Watch/Watch")).await;
+        wait_until(|| server.watch_stream_count() == 1).await;
 
         let request = status_request();
         let second_call = client.call(STATUS, &request);
@@ -196,14 +197,14 @@ fn call_waits_while_max_concurrent_streams_are_open() {
 
 #[test]
 fn shutdown_closes_streams_without_waiting_for_grace_period() {
-    let mut server = FakeServer::start_default();
-    let running_server = server.running_server.take().expect("the server is running");
+    let mut server = TestMember::start();
+    let running_server = server.take_running_server();
     let address = server.address();
 
     run(async {
         let client = GrpcClient::connect(&address).await;
         let (response, mut stream) = client.open(client.request("/etcdserverpb.Watch/Watch")).await;
-        stream.send_data(grpc_frame(b"x"), false).expect("sent");
+        stream.send_data(create_watcher_frame(), false).expect("sent");
         let mut body = response.await.expect("a response").into_body();
 
         let shutdown_task =
@@ -222,31 +223,29 @@ fn shutdown_closes_streams_without_waiting_for_grace_period() {
 
 #[test]
 fn shutdown_aborts_hanging_calls_after_grace_period() {
-    let mut server = FakeServer::start_default();
-    let running_server = server.running_server.take().expect("the server is running");
+    let mut server = TestMember::start();
+    let running_server = server.take_running_server();
+    let _stall = server.stall_disk();
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        let put = pb::PutRequest { key: "hang".into(), ..Default::default() };
+        let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         let (_response, mut stream) = client.open(client.request("/etcdserverpb.KV/Put")).await;
         let body = grpc_frame(&mainstay_proto::Message::encode_to_vec(&put));
         stream.send_data(body, true).expect("sent");
-        wait_until(|| server.member.hung_handlers() == 1).await;
+        wait_until(|| server.handle.proposals_pending() == 1).await;
 
         let shutdown_task =
             tokio::task::spawn_blocking(move || running_server.shutdown(Duration::from_millis(50)));
         shutdown_task.await.expect("no panic");
-        assert_eq!(server.member.hung_handlers(), 0);
+        assert_eq!(server.handle.proposals_pending(), 0);
     });
 }
 
 #[test]
 fn bind_error_identifies_unusable_url() {
-    let expect_bind_error = |config: ServerConfig| {
-        ApiServer::bind(config, super::fake::FakeMember::default())
-            .map(|_| ())
-            .expect_err("refused")
-    };
+    let expect_bind_error =
+        |config: ServerConfig| BoundListeners::bind(config).map(|_| ()).expect_err("refused");
 
     let error =
         expect_bind_error(ServerConfig { client_urls: vec!["ftp://x".into()], ..local_config() });

@@ -7,7 +7,7 @@ use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockR
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
 use super::client::{GrpcClient, grpc_frame, read_response, run};
-use super::real_member::RealMember;
+use super::member::TestMember;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const UNLOCK: &str = "/v3lockpb.Lock/Unlock";
@@ -36,9 +36,9 @@ async fn wait_for_queue_len(client: &GrpcClient, prefix: &'static str, expected_
 
 #[test]
 fn unlock_passes_lock_to_next_waiter_skipping_canceled_ones() {
-    let member = RealMember::start("lock-hands");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let first_lock_response: LockResponse = client.call(LOCK, &lock_request("l")).await.ok();
         assert!(first_lock_response.key.starts_with(b"l/"));
 
@@ -65,14 +65,14 @@ fn unlock_passes_lock_to_next_waiter_skipping_canceled_ones() {
 
 #[test]
 fn cancelled_lock_calls_leave_no_keys() {
-    let member = RealMember::start("lock-entering");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let lock_response: LockResponse = client.call(LOCK, &lock_request("l")).await.ok();
 
         for round in 0..60 {
             // Use a new connection each time, because too many resets close a connection.
-            let client = GrpcClient::connect(&member.address).await;
+            let client = GrpcClient::connect(&member.address()).await;
 
             // One round trip ensures that the server is reading from this connection.
             list_queue_keys(&client, "l/").await;
@@ -97,9 +97,9 @@ fn cancelled_lock_calls_leave_no_keys() {
 
 #[test]
 fn lock_is_reentrant_per_lease_and_requires_live_lease() {
-    let member = RealMember::start("lock-session");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 0x7f };
         let _: pb::LeaseGrantResponse =
             client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await.ok();
@@ -135,9 +135,9 @@ fn lock_is_reentrant_per_lease_and_requires_live_lease() {
 
 #[test]
 fn canceled_campaign_removes_its_key_and_keeps_leader() {
-    let member = RealMember::start("election");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let name = Bytes::from_static(b"e");
         let leader_request = LeaderRequest { name: name.clone() };
         let response = client.call(LEADER, &leader_request).await;

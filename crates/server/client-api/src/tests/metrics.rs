@@ -1,15 +1,15 @@
-//! Tests for the content and format of `/metrics`, using the fake member.
+//! Tests for the content and format of `/metrics`.
 
 use mainstay_grpc::Code;
 use mainstay_grpc::method::METHODS;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::client::{GrpcClient, HttpResponse, grpc_frame, http_get, run, wait_until};
-use super::fake::FakeServer;
+use super::client::{GrpcClient, HttpResponse, create_watcher_frame, http_get, run, wait_until};
+use super::member::TestMember;
 
 #[test]
 fn metrics_count_calls_by_method_and_code() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let text = run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
@@ -18,17 +18,18 @@ fn metrics_count_calls_by_method_and_code() {
         }
         client.call("/etcdserverpb.KV/Range", &pb::RangeRequest::default()).await;
 
-        let (_response, mut stream) =
-            client.open(client.request("/etcdserverpb.Watch/Watch")).await;
-        stream.send_data(grpc_frame(b"hang"), false).expect("sent");
-        wait_until(|| server.member.hung_handlers() == 1).await;
+        let (response, mut stream) = client.open(client.request("/etcdserverpb.Watch/Watch")).await;
+        stream.send_data(create_watcher_frame(), false).expect("sent");
+        let _response = response.await.expect("the watcher is created");
+        wait_until(|| server.watch_stream_count() == 1).await;
         stream.send_reset(h2::Reason::CANCEL);
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| server.watch_stream_count() == 0).await;
 
         // The call is counted after its handler is dropped, possibly on another shard.
         let is_counted = |line: &str| line.contains("\"Canceled\"") && !line.ends_with(" 0");
         while !http_get(&server.address(), "/metrics").await.body.lines().any(is_counted) {}
 
+        server.handle.commit_backend().await.expect("the database is committed");
         http_get(&server.address(), "/health").await;
         http_get(&server.address(), "/readyz").await;
         let HttpResponse { status, head, body } = http_get(&server.address(), "/metrics").await;
@@ -59,7 +60,7 @@ fn metrics_count_calls_by_method_and_code() {
         r#"etcd_server_client_requests_total{client_api_version="unknown",type="unary"} 4"#,
     );
     assert_has_line(r#"etcd_server_request_duration_seconds_count{success="true",type="Put"} 3"#);
-    assert_has_line("etcd_network_client_grpc_received_bytes_total 22");
+    assert_has_line("etcd_network_client_grpc_received_bytes_total 23");
     assert_has_line("etcd_server_has_leader 1");
     assert_has_line("etcd_server_is_leader 1");
     assert_has_line(r#"etcd_server_version{server_version="3.7.5"} 1"#);
@@ -67,11 +68,14 @@ fn metrics_count_calls_by_method_and_code() {
     assert_has_line(r#"etcd_cluster_version{cluster_version="3.7"} 1"#);
     assert_has_line("etcd_server_health_success 1");
     assert_has_line(r#"etcd_server_healthcheck{name="linearizable_read",type="readyz"} 1"#);
-    assert_has_line("etcd_mvcc_db_total_size_in_bytes 20480");
+    let db_bytes = server.handle.backend().size();
+    assert_has_line(&format!("etcd_mvcc_db_total_size_in_bytes {db_bytes}"));
     assert_has_line("etcd_server_quota_backend_bytes 2147483648");
     assert_has_line("# TYPE etcd_disk_wal_write_bytes_total gauge");
-    assert_has_line(r#"etcd_disk_wal_fsync_duration_seconds_bucket{le="0.001"} 0"#);
-    assert_has_line(r#"etcd_disk_wal_fsync_duration_seconds_bucket{le="8.192"} 0"#);
+    for bound in ["0.001", "8.192"] {
+        let bucket = format!(r#"etcd_disk_wal_fsync_duration_seconds_bucket{{le="{bound}"}} "#);
+        assert!(text.contains(&bucket), "{bucket}\nin\n{text}");
+    }
 
     let series_count =
         text.lines().filter(|line| line.starts_with("grpc_server_handled_total{")).count();
@@ -80,7 +84,7 @@ fn metrics_count_calls_by_method_and_code() {
 
 #[test]
 fn metric_families_are_sorted_unique_and_present_at_startup() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     let metrics_text = run(http_get(&server.address(), "/metrics")).body;
     let names: Vec<&str> = metrics_text
         .lines()

@@ -5,37 +5,48 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use mainstay_connections::{RaftBody, RaftHttpHandler, RaftResponse};
-use mainstay_grpc::errors;
-use mainstay_membership::ClusterDowngrade;
-use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb};
+use mainstay_member_runtime::RequestField;
+use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb, membershippb};
 use mainstay_types::limits::PEER_REQUEST_BYTES_MAX;
-use mainstay_types::{Index, MemberId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::client::{HttpResponse, run};
-use super::fake::{FakeMember, FakeServer, MEMBER_ID, host_port, local_config};
-use crate::serve::{ApiServer, ServerConfig};
+use super::auth::{add_user, call_auth, enable_auth, grant_role, log_in};
+use super::client::{GrpcClient, HttpResponse, run};
+use super::member::{LEASE_TTL, MEMBER_ID, Setup, TestMember, host_port, local_config};
+use crate::serve::ServerConfig;
 
-struct PeerListener {
-    server: FakeServer,
-    address: String,
+fn peer_setup() -> Setup {
+    let peer_urls = vec!["http://127.0.0.1:0".to_owned()];
+    Setup::with_config(ServerConfig { peer_urls, ..local_config() })
 }
 
-impl PeerListener {
-    fn start() -> PeerListener {
-        PeerListener::start_with(FakeMember::default(), |server| server)
+/// A client for the peer listener of a member.
+struct PeerClient {
+    address: String,
+    cluster_id_header: String,
+}
+
+impl PeerClient {
+    fn new(member: &TestMember) -> PeerClient {
+        PeerClient {
+            address: host_port(&member.peer_urls[0]),
+            cluster_id_header: format!("x-etcd-cluster-id: {}", member.handle.identity().cluster),
+        }
     }
 
-    fn start_with(
-        member: FakeMember,
-        customize: impl FnOnce(ApiServer<FakeMember>) -> ApiServer<FakeMember>,
-    ) -> PeerListener {
-        let peer_urls = vec!["http://127.0.0.1:0".to_owned()];
-        let server =
-            FakeServer::start_with(member, ServerConfig { peer_urls, ..local_config() }, customize);
-        let address = host_port(&server.peer_urls[0]);
-        PeerListener { server, address }
+    fn has_cluster_id(&self, response: &HttpResponse<Bytes>) -> bool {
+        response.head.lines().any(|line| line == self.cluster_id_header)
+    }
+
+    /// Posts to a lease endpoint. Retries after its fixed timeout, which a busy machine may exceed.
+    async fn post_with_retries(&self, path: &str, body: &[u8]) -> HttpResponse<Bytes> {
+        loop {
+            let response = self.send("POST", path, body).await;
+            if response.status != 408 {
+                return response;
+            }
+        }
     }
 
     async fn send(&self, method: &str, path: &str, body: &[u8]) -> HttpResponse<Bytes> {
@@ -81,25 +92,23 @@ fn assert_text_response(response: &HttpResponse<Bytes>, status: u16, body: &str)
     assert!(response.head.contains("x-content-type-options: nosniff"), "{}", response.head);
 }
 
-fn has_cluster_id_header(response: &HttpResponse<Bytes>) -> bool {
-    response.head.contains("x-etcd-cluster-id: c\r\n")
-        || response.head.ends_with("x-etcd-cluster-id: c")
-}
-
 #[test]
 fn peer_lease_endpoint_renews_leases_and_reports_errors() {
-    let peer = PeerListener::start();
+    let [member, mut follower] = TestMember::start_cluster_with([peer_setup(), peer_setup()]);
+    run(member.grant_lease(1, "k"));
+    let follower_peer = PeerClient::new(&follower);
+    let peer = PeerClient::new(&member);
     run(async {
         let encode_renewal = |id| pb::LeaseKeepAliveRequest { id }.encode_to_vec();
-        let response = peer.send("POST", "/leases", &encode_renewal(1)).await;
+        let response = peer.post_with_retries("/leases", &encode_renewal(1)).await;
         assert_eq!(response.status, 200);
         assert!(response.head.contains("content-type: application/protobuf"), "{}", response.head);
-        assert!(!has_cluster_id_header(&response));
+        assert!(!peer.has_cluster_id(&response));
         let reply = pb::LeaseKeepAliveResponse::decode(response.body).expect("a reply");
-        assert_eq!(reply, pb::LeaseKeepAliveResponse { header: None, id: 1, ttl: 60 });
+        assert_eq!(reply, pb::LeaseKeepAliveResponse { header: None, id: 1, ttl: LEASE_TTL });
 
         assert_text_response(
-            &peer.send("POST", "/leases", &encode_renewal(2)).await,
+            &peer.post_with_retries("/leases", &encode_renewal(2)).await,
             404,
             "lease not found\n",
         );
@@ -109,32 +118,31 @@ fn peer_lease_endpoint_renews_leases_and_reports_errors() {
         let response = peer.send("POST", "/leases", &vec![0; PEER_REQUEST_BYTES_MAX + 1]).await;
         assert_text_response(&response, 413, "request body too large\n");
 
-        let original_leader = std::mem::replace(
-            &mut peer.server.member.state.raft_status.lock().leader,
-            MemberId(0xb),
-        );
-        let response = peer.send("POST", "/leases", &encode_renewal(1)).await;
+        let response = follower_peer.post_with_retries("/leases", &encode_renewal(1)).await;
         assert_text_response(&response, 400, "not a primary lessor\n");
 
-        *peer.server.member.state.read_error.lock() = Some(errors::TIMEOUT.status());
+        // From here on, linearizable reads fail on the follower and hang on the leader.
+        follower.stop_runtime();
         let timeout_message = "waiting for node to catch up its applied index has timed out\n";
         let request = Some(pb::LeaseTimeToLiveRequest { id: 1, keys: false });
         let ttl_request = leasepb::LeaseInternalRequest { lease_time_to_live_request: request };
         assert_text_response(
-            &peer.send("POST", "/leases/internal", &ttl_request.encode_to_vec()).await,
+            &follower_peer.send("POST", "/leases/internal", &ttl_request.encode_to_vec()).await,
             408,
             timeout_message,
         );
 
-        peer.server.member.state.raft_status.lock().leader = original_leader;
-        let response = peer.send("POST", "/leases", &encode_renewal(1)).await;
+        let response = peer.post_with_retries("/leases", &encode_renewal(1)).await;
         assert_eq!(response.status, 200, "a renewal does not wait for the applier");
     });
 }
 
 #[test]
 fn peer_lease_endpoint_returns_time_to_live() {
-    let peer = PeerListener::start();
+    let [member, follower] = TestMember::start_cluster_with([peer_setup(), peer_setup()]);
+    run(member.grant_lease(1, "k"));
+    let follower_peer = PeerClient::new(&follower);
+    let peer = PeerClient::new(&member);
     run(async {
         let path = "/leases/internal";
         let encode_request = |id, keys| {
@@ -143,18 +151,24 @@ fn peer_lease_endpoint_returns_time_to_live() {
                 .encode_to_vec()
         };
 
-        let response = peer.send("POST", path, &encode_request(1, true)).await;
+        let response = peer.post_with_retries(path, &encode_request(1, true)).await;
         assert_eq!(response.status, 200);
 
         // The response contains an empty header, as in etcd.
-        assert_eq!(response.body[..], *b"\x0a\x0b\x0a\x00\x10\x01\x18\x2a\x20\x3c\x2a\x01k");
+        let reply = leasepb::LeaseInternalResponse::decode(response.body.clone()).expect("a reply");
+        let ttl = reply.lease_time_to_live_response.expect("a TTL response").ttl;
+        assert!((LEASE_TTL / 2..=LEASE_TTL).contains(&ttl), "{ttl}");
+        let mut expected = b"\x0a\x0d\x0a\x00\x10\x01\x18".to_vec();
+        prost::encoding::encode_varint(ttl as u64, &mut expected);
+        expected.extend(b"\x20\x84\x07\x2a\x01k");
+        assert_eq!(response.body, expected);
 
-        let response = peer.send("POST", path, &encode_request(1, false)).await;
+        let response = peer.post_with_retries(path, &encode_request(1, false)).await;
         let reply = leasepb::LeaseInternalResponse::decode(response.body).expect("a reply");
         assert!(reply.lease_time_to_live_response.expect("a TTL response").keys.is_empty());
 
         assert_text_response(
-            &peer.send("POST", path, &encode_request(2, false)).await,
+            &peer.post_with_retries(path, &encode_request(2, false)).await,
             404,
             "lease not found\n",
         );
@@ -165,8 +179,7 @@ fn peer_lease_endpoint_returns_time_to_live() {
         );
         assert_text_response(&peer.send("PUT", path, b"").await, 405, "Method Not Allowed\n");
 
-        peer.server.member.state.raft_status.lock().leader = MemberId(0xb);
-        let response = peer.send("POST", path, &encode_request(1, false)).await;
+        let response = follower_peer.post_with_retries(path, &encode_request(1, false)).await;
         assert_text_response(&response, 500, "not a primary lessor\n");
         assert_text_response(
             &peer.send("POST", "/leases/x", b"").await,
@@ -178,14 +191,14 @@ fn peer_lease_endpoint_returns_time_to_live() {
 
 #[test]
 fn peer_promote_endpoint_promotes_only_synced_learner() {
-    let peer = PeerListener::start();
-    let member = &peer.server.member;
-    member.add_peer(0xb, true);
+    let mut member = peer_setup().start();
+    let peer = PeerClient::new(&member);
+    run(member.add_learner(0xb));
 
     run(async {
         let promote_member = async |id: &str| {
             let response = peer.send("POST", &format!("/members/promote/{id}"), b"").await;
-            assert!(has_cluster_id_header(&response), "{}", response.head);
+            assert!(peer.has_cluster_id(&response), "{}", response.head);
             response
         };
 
@@ -195,26 +208,25 @@ fn peer_promote_endpoint_promotes_only_synced_learner() {
         }
         assert_text_response(&promote_member("77").await, 404, "membership: ID not found\n");
 
-        let set_match_index = |index| {
-            member.state.cluster.match_indexes.lock().insert(MemberId(0xb), Index(index));
-        };
-        set_match_index(10);
         let text = "etcdserver: can only promote a learner member which is in sync with leader\n";
         assert_text_response(&promote_member("11").await, 412, text);
 
-        set_match_index(100);
+        let _learner = member.start_learner(0xb, local_config());
+        member.wait_until_replicated().await;
         let response = promote_member("11").await;
         assert_eq!(response.status, 200);
-        let expected = "[{\"id\":10,\"peerURLs\":[\"http://localhost:2380\"],\"name\":\"m1\",\
-                        \"clientURLs\":[\"http://localhost:2379\"]},\
-                        {\"id\":11,\"peerURLs\":[\"http://mb:2380\"],\"name\":\"mb\"}]\n";
+        let expected = "[{\"id\":10,\"peerURLs\":[\"http://ma:2380\"],\"name\":\"ma\",\
+                        \"clientURLs\":[\"http://ma:2379\"]},\
+                        {\"id\":11,\"peerURLs\":[\"http://mb:2380\"],\"name\":\"mb\",\
+                        \"clientURLs\":[\"http://mb:2379\"]}]\n";
         assert_eq!(response.body[..], *expected.as_bytes());
 
+        member.wait_until_replicated().await;
         let text = "membership: can only promote a learner member\n";
         assert_text_response(&promote_member("11").await, 412, text);
 
         // Other errors are not revealed.
-        *member.state.read_error.lock() = Some(errors::TIMEOUT.status());
+        member.stop_runtime();
         let response = promote_member("11").await;
         assert_eq!(
             (response.status, &response.body[..]),
@@ -230,20 +242,24 @@ fn peer_promote_endpoint_promotes_only_synced_learner() {
 
 #[test]
 fn peer_promote_endpoint_checks_forwarded_token() {
-    let peer = PeerListener::start();
-    let auth_member = super::auth::start_auth_member("peer-promote");
+    let member = peer_setup().start();
+    let peer = PeerClient::new(&member);
 
     run(async {
-        super::auth::enable_auth(&super::client::GrpcClient::connect(&auth_member.address).await)
-            .await;
-        let state = &peer.server.member.state;
-        *state.auth.lock() = auth_member.auth();
-        state.tokens.lock().extend(["root", "deleted"].map(|user| (user.into(), user.into())));
+        let client = GrpcClient::connect(&member.address()).await;
+        let root_token = enable_auth(&client).await;
+        add_user(&client, &root_token, "deleted").await;
+        grant_role(&client, &root_token, "deleted", "root").await;
+        let deleted_token = log_in(&client, "deleted").await;
+        let delete_request = pb::AuthUserDeleteRequest { name: "deleted".into() };
+        call_auth(&client, &root_token, "UserDelete", &delete_request).await;
 
         // Only an authorized request gets the 404 that reveals that the member is unknown.
-        for (token, status) in
-            [("root", 404), ("deleted", 500), ("old\r\nx-mainstay-authorized: true", 404)]
-        {
+        for (token, status) in [
+            (root_token.as_str(), 404),
+            (deleted_token.as_str(), 500),
+            ("old\r\nx-mainstay-authorized: true", 404),
+        ] {
             let header = format!("authorization: {token}\r\n");
             assert_eq!(
                 peer.send_with_header("POST", "/members/promote/77", &header, b"").await.status,
@@ -255,20 +271,27 @@ fn peer_promote_endpoint_checks_forwarded_token() {
 
 #[test]
 fn peer_hashkv_endpoint_returns_hash_and_validates_request() {
-    let peer = PeerListener::start();
+    let member = peer_setup().start();
+    let peer = PeerClient::new(&member);
     run(async {
+        for _ in 0..7 {
+            member.put("k", "v").await;
+        }
+        let hash = member.handle.hash_kv(7).expect("a hash").hash;
+
         let path = "/members/hashkv";
         let response = peer.send("GET", path, b"{\"revision\":7}").await;
         assert_eq!(response.status, 200);
-        assert!(has_cluster_id_header(&response), "{}", response.head);
-        let body = "{\"header\":{\"revision\":1},\"hash\":5,\"compact_revision\":-1,\
-                    \"hash_revision\":7}";
+        assert!(peer.has_cluster_id(&response), "{}", response.head);
+        let body = format!(
+            r#"{{"header":{{"revision":8}},"hash":{hash},"compact_revision":-1,"hash_revision":7}}"#
+        );
         assert_eq!(response.body[..], *body.as_bytes());
 
         for latest_revision_body in ["{}", "null", "{\"revision\":0}"] {
             let response = peer.send("GET", path, latest_revision_body.as_bytes()).await;
             assert!(
-                response.body.ends_with(b"\"hash_revision\":1}"),
+                response.body.ends_with(b"\"hash_revision\":8}"),
                 "{latest_revision_body}: {response:?}"
             );
         }
@@ -278,7 +301,8 @@ fn peer_hashkv_endpoint_returns_hash_and_validates_request() {
             assert_text_response(&response, 400, "error unmarshalling request\n");
         }
 
-        let response = peer.send_with_header("GET", path, "x-etcd-cluster-id: c\r\n", b"{}").await;
+        let header = format!("{}\r\n", peer.cluster_id_header);
+        let response = peer.send_with_header("GET", path, &header, b"{}").await;
         assert_eq!(response.status, 200);
         let response = peer.send_with_header("GET", path, "x-etcd-cluster-id: d\r\n", b"{}").await;
         assert_text_response(&response, 412, "cluster ID mismatch\n");
@@ -293,54 +317,56 @@ fn peer_hashkv_endpoint_returns_hash_and_validates_request() {
 
 #[test]
 fn peer_downgrade_endpoint_reports_whether_enabled() {
-    let peer = PeerListener::start();
-    let member = &peer.server.member;
+    let [mut member, _follower] = TestMember::start_cluster_with([peer_setup(), peer_setup()]);
+    let peer = PeerClient::new(&member);
 
     run(async {
         let path = "/downgrade/enabled";
         let response = peer.send("GET", path, b"").await;
         assert_eq!((response.status, &response.body[..]), (200, &b"false"[..]));
         assert!(response.head.contains("content-type: text/plain\r\n"), "{}", response.head);
-        assert!(has_cluster_id_header(&response), "{}", response.head);
+        assert!(peer.has_cluster_id(&response), "{}", response.head);
 
-        let downgrade = ClusterDowngrade { target: "3.6.0".to_owned(), enabled: true };
-        member.state.cluster.membership.lock().set_downgrade(downgrade);
+        let downgrade =
+            membershippb::DowngradeInfoSetRequest { ver: "3.6.0".to_owned(), enabled: true };
+        member.propose(RequestField::DowngradeInfoSet, &downgrade).await;
         assert_eq!(peer.send("GET", path, b"").await.body, Bytes::from_static(b"true"));
 
         let response = peer.send("POST", path, b"").await;
         assert_text_response(&response, 405, "Method Not Allowed\n");
 
-        *member.state.read_error.lock() = Some(errors::LEADER_CHANGED.status());
+        member.stop_runtime();
         let response = peer.send("GET", path, b"").await;
         assert_text_response(
             &response,
             500,
-            "failed linearized read: etcdserver: leader changed\n",
+            "failed linearized read: etcdserver: server stopped\n",
         );
-        assert!(has_cluster_id_header(&response), "{}", response.head);
+        assert!(peer.has_cluster_id(&response), "{}", response.head);
     });
 }
 
 #[test]
 fn peer_members_endpoint_matches_upstream_json() {
-    let peer = PeerListener::start();
-    peer.server.member.add_peer(u64::MAX, true);
+    let member = peer_setup().start();
+    let peer = PeerClient::new(&member);
+    run(member.add_learner(u64::MAX - 2));
 
     run(async {
         let response = peer.send("GET", "/members", b"").await;
-        assert!(has_cluster_id_header(&response), "{}", response.head);
+        assert!(peer.has_cluster_id(&response), "{}", response.head);
         assert!(response.head.contains("content-type: application/json"), "{}", response.head);
         let expected = format!(
-            "[{{\"id\":{MEMBER_ID},\"peerURLs\":[\"http://localhost:2380\"],\"name\":\"m1\",\
-             \"clientURLs\":[\"http://localhost:2379\"]}},{{\"id\":18446744073709551615,\
-             \"peerURLs\":[\"http://mffffffffffffffff:2380\"],\"isLearner\":true,\
-             \"name\":\"mffffffffffffffff\"}}]\n"
+            "[{{\"id\":{MEMBER_ID},\"peerURLs\":[\"http://ma:2380\"],\"name\":\"ma\",\
+             \"clientURLs\":[\"http://ma:2379\"]}},{{\"id\":18446744073709551613,\
+             \"peerURLs\":[\"http://mfffffffffffffffd:2380\"],\"isLearner\":true,\
+             \"name\":\"mfffffffffffffffd\"}}]\n"
         );
         assert_eq!(response.body[..], *expected.as_bytes());
 
         let response = peer.send("DELETE", "/members", b"").await;
         assert_text_response(&response, 405, "Method Not Allowed\n");
-        assert!(!has_cluster_id_header(&response), "{}", response.head);
+        assert!(!peer.has_cluster_id(&response), "{}", response.head);
     });
 }
 
@@ -364,9 +390,9 @@ impl RaftHttpHandler for BodyLengthHandler {
 /// its first response. Its first request may be a whole snapshot, which must still be accepted.
 #[test]
 fn first_raft_request_may_carry_large_snapshot() {
-    let peer = PeerListener::start_with(FakeMember::default(), |server| {
-        server.with_raft(Arc::new(BodyLengthHandler))
-    });
+    let member =
+        peer_setup().start_customized(|server| server.with_raft(Arc::new(BodyLengthHandler)));
+    let peer = PeerClient::new(&member);
     let db_bytes = vec![7; 70 << 20];
     let HttpResponse { status, body, .. } = run(peer.send("POST", "/raft/snapshot", &db_bytes));
     assert_eq!((status, body), (200, db_bytes.len().to_string().into()));

@@ -7,8 +7,7 @@ use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_types::MemberId;
 
 use super::client::{HttpResponse, http_get, run};
-use super::fake::{FakeMember, host_port, local_config};
-use crate::serve::ApiServer;
+use super::member::Setup;
 
 #[test]
 fn peer_metrics_include_only_series_with_activity() {
@@ -22,13 +21,8 @@ fn peer_metrics_include_only_series_with_activity() {
     drop(peer.snapshots_sent.begin_transfer());
     network_stats.for_peer(MemberId::NONE).snapshots_received.failures.inc();
 
-    let server = ApiServer::bind(local_config(), FakeMember::default())
-        .expect("bound")
-        .with_network(network_stats);
-    let address = host_port(&server.client_urls()[0]);
-    let running_server = server.serve().expect("the server is running");
-    let HttpResponse { status, body: text, .. } = run(http_get(&address, "/metrics"));
-    running_server.shutdown(Duration::from_secs(1));
+    let server = Setup::default().start_customized(|server| server.with_network(network_stats));
+    let HttpResponse { status, body: text, .. } = run(http_get(&server.address(), "/metrics"));
 
     assert_eq!(status, 200);
     for line in [

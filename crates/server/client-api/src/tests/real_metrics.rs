@@ -9,9 +9,10 @@ use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::client::{GrpcClient, TIMEOUT, grpc_frame, http_get, next_message, run};
-use super::fake::local_config;
-use super::real_member::{RealMember, put_request, range_all_request};
+use super::client::{
+    GrpcClient, TIMEOUT, grpc_frame, http_get, next_message, put_request, range_all_request, run,
+};
+use super::member::{Setup, TestMember, local_config};
 use crate::metrics::FeatureGateStatus;
 use crate::serve::ServerConfig;
 
@@ -201,7 +202,7 @@ fn every_metric_has_expected_value_after_workload() {
     let feature = FeatureGateStatus { name: "AllAlpha", stage: "ALPHA", is_enabled: true };
     let config =
         ServerConfig { extensive_metrics: true, features: vec![feature], ..local_config() };
-    let member = RealMember::start_with("real-metrics", options, config);
+    let member = Setup { options, ..Setup::with_config(config) }.start();
     run(run_workload_and_check_metrics(&member));
 }
 
@@ -231,8 +232,8 @@ fn find_mismatches(text: &str) -> Vec<String> {
 }
 
 /// Uses every feature once, and checks `/metrics` afterwards.
-async fn run_workload_and_check_metrics(member: &RealMember) {
-    let address = member.address.as_str();
+async fn run_workload_and_check_metrics(member: &TestMember) {
+    let address = &member.address();
     let client = GrpcClient::connect(address).await;
 
     let _watch_stream = exercise_watch(&client).await;
@@ -318,7 +319,7 @@ async fn exercise_kv(client: &GrpcClient) {
 }
 
 /// Renews one lease, revokes one, and lets one expire with its key.
-async fn exercise_leases(client: &GrpcClient, member: &RealMember) {
+async fn exercise_leases(client: &GrpcClient, member: &TestMember) {
     let grant_lease = async |id, ttl| {
         let grant_request = pb::LeaseGrantRequest { id, ttl };
         let response = client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await;
@@ -341,7 +342,7 @@ async fn exercise_leases(client: &GrpcClient, member: &RealMember) {
 
     member.advance_clock(Duration::from_secs(300));
     let expiry_metric = "etcd_debugging_lease_revoked_total 2\n";
-    while !http_get(&member.address, "/metrics").await.body.contains(expiry_metric) {
+    while !http_get(&member.address(), "/metrics").await.body.contains(expiry_metric) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

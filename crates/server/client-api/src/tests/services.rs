@@ -1,18 +1,18 @@
 //! Tests for request validation, response headers and errors of the gRPC services.
 
-use std::sync::atomic::Ordering;
-
 use bytes::Bytes;
+use futures_util::future::join_all;
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
 use mainstay_grpc::method::{METHODS, Rpc, RpcKind};
 use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
+use mainstay_member_runtime::{DiskState, RequestField, RuntimeOptions};
 use mainstay_proto::{Message as _, etcdserverpb as pb, health};
-use mainstay_types::MemberId;
 use sha2::{Digest as _, Sha256};
 
-use super::client::{GrpcClient, GrpcResponse, grpc_frame, run, wait_until};
-use super::fake::{FakeServer, MEMBER_ID};
+use super::client::{GrpcClient, GrpcResponse, create_watcher_frame, grpc_frame, run, wait_until};
+use super::member::{LEASE_TTL, MEMBER_ID, Setup, TestMember, local_config};
+use super::network::Delivery;
 
 #[track_caller]
 fn assert_error(response: &GrpcResponse, expected: EtcdError) {
@@ -21,7 +21,7 @@ fn assert_error(response: &GrpcResponse, expected: EtcdError) {
 
 #[test]
 fn kv_service_rejects_invalid_requests() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let range_path = "/etcdserverpb.KV/Range";
@@ -53,15 +53,20 @@ fn kv_service_rejects_invalid_requests() {
 
 #[test]
 fn response_header_has_current_revision_except_for_member_list_and_defragment() {
-    let server = FakeServer::start_default();
-    server.member.insert_key("k", "v");
+    let server = TestMember::start();
+    run(server.put("k", "v"));
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let request = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let response = client.call("/etcdserverpb.KV/DeleteRange", &request).await;
         let reply: pb::DeleteRangeResponse = response.ok();
-        assert_eq!((reply.deleted, reply.header.expect("a header").revision), (1, 2));
+        assert_eq!((reply.deleted, reply.header.expect("a header").revision), (1, 3));
+
+        // The applier does not set a revision in this response.
+        let response =
+            client.call("/etcdserverpb.Maintenance/Alarm", &pb::AlarmRequest::default()).await;
+        assert_eq!(response.ok::<pb::AlarmResponse>().header.expect("a header").revision, 3);
 
         let response = client
             .call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest { linearizable: true })
@@ -78,10 +83,11 @@ fn response_header_has_current_revision_except_for_member_list_and_defragment() 
 
 #[test]
 fn member_errors_keep_their_code_and_message() {
-    let server = FakeServer::start_default();
+    let [_leader, mut server] = TestMember::start_cluster();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let compact_request = pb::CompactionRequest { revision: 1, physical: false };
+        server.propose(RequestField::Compaction, &compact_request).await;
         let response = client.call("/etcdserverpb.KV/Compact", &compact_request).await;
         assert_error(&response, errors::COMPACTED);
 
@@ -89,10 +95,10 @@ fn member_errors_keep_their_code_and_message() {
             client.call("/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 5 }).await;
         assert_error(&response, errors::LEASE_NOT_FOUND);
 
-        *server.member.state.read_error.lock() = Some(errors::LEADER_CHANGED.status());
+        server.stop_runtime();
         let request = pb::RangeRequest { key: "k".into(), ..Default::default() };
         let response = client.call("/etcdserverpb.KV/Range", &request).await;
-        assert_error(&response, errors::LEADER_CHANGED);
+        assert_error(&response, errors::STOPPED);
 
         let request = pb::RangeRequest { serializable: true, ..request };
         let _: pb::RangeResponse = client.call("/etcdserverpb.KV/Range", &request).await.ok();
@@ -101,14 +107,14 @@ fn member_errors_keep_their_code_and_message() {
 
 #[test]
 fn exceeded_quota_rejects_put_and_raises_nospace_alarm() {
-    let server = FakeServer::start_default();
-    *server.member.state.db_size.lock() = 2 << 30;
+    let server =
+        Setup::with_options(RuntimeOptions { quota_bytes: 1, ..Default::default() }).start();
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, errors::NO_SPACE);
-        let alarms = server.member.state.alarms.lock().clone();
+        let alarms = server.local.alarms();
         assert_eq!((alarms.len(), alarms[0].member_id, alarms[0].alarm), (1, MEMBER_ID, 1));
 
         // Deletions are allowed, because they free space.
@@ -121,19 +127,24 @@ fn exceeded_quota_rejects_put_and_raises_nospace_alarm() {
 /// The service raises no NOSPACE alarm here. That is left to the thread that detects the full disk.
 #[test]
 fn puts_and_lease_grants_are_rejected_only_if_cluster_depends_on_full_disk() {
-    use mainstay_member_runtime::DiskState;
-    let server = FakeServer::start_default();
+    let options = RuntimeOptions { disk_reserve_mib: 0, ..Default::default() };
+    let mut setups = [(); 3].map(|()| Setup::with_options(options.clone()));
+    setups[2].options.quota_bytes = 1;
+    let [_leader, other_follower, server] = TestMember::start_cluster_with(setups);
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        *server.member.state.disk_state.lock() = DiskState::FullAndNotNeeded;
+        server.fill_disk(DiskState::FullAndNotNeeded).await;
 
         // Rows that cannot be committed make the db look larger than its quota.
-        *server.member.state.db_size.lock() = u64::MAX / 2;
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
 
-        *server.member.state.disk_state.lock() = DiskState::FullAndNeeded;
+        other_follower.fill_disk(DiskState::FullAndNeeded).await;
+        server.catch_up().await;
+
+        // The service itself must reject these, since no proposal can complete.
+        server.link().set_delivery(Delivery::Paused);
         let expected_message = "etcdserver: no space left on device: the disk of a member is full";
         let disk_full_error = errors::EtcdError { message: expected_message, ..errors::NO_SPACE };
         assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, disk_full_error);
@@ -142,7 +153,8 @@ fn puts_and_lease_grants_are_rejected_only_if_cluster_depends_on_full_disk() {
             &client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await,
             disk_full_error,
         );
-        assert!(server.member.state.alarms.lock().is_empty());
+        server.link().set_delivery(Delivery::Immediate);
+        assert_eq!(server.local.alarms(), [mainstay_apply::FULL_DISK_ALARM]);
 
         let delete_request = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let response = client.call("/etcdserverpb.KV/DeleteRange", &delete_request).await;
@@ -152,11 +164,12 @@ fn puts_and_lease_grants_are_rejected_only_if_cluster_depends_on_full_disk() {
 
 #[test]
 fn calls_that_require_leader_fail_without_one() {
-    let server = FakeServer::start_default();
+    let [_leader, follower] = TestMember::start_cluster();
+    let server = follower.serve_with_short_timeouts();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        let body =
-            grpc_frame(&pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec());
+        let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        let body = grpc_frame(&range.encode_to_vec());
         let hasleader_request = |path: &str| {
             let mut request = client.request(path);
             request.headers_mut().insert("hasleader", "true".parse().expect("a value"));
@@ -166,9 +179,9 @@ fn calls_that_require_leader_fail_without_one() {
         // An open stream is closed when the leader is lost.
         let (response, mut stream) =
             client.open(hasleader_request("/etcdserverpb.Watch/Watch")).await;
-        stream.send_data(grpc_frame(b"x"), false).expect("sent");
+        stream.send_data(create_watcher_frame(), false).expect("sent");
         let response = response.await.expect("a response");
-        server.member.state.raft_status.lock().leader = MemberId::NONE;
+        follower.lose_leader().await;
         let mut response_body = response.into_body();
         while response_body.data().await.is_some() {}
         let trailers = response_body.trailers().await.expect("readable").expect("trailers");
@@ -185,7 +198,7 @@ fn calls_that_require_leader_fail_without_one() {
 
 #[test]
 fn non_utf8_client_api_version_is_rejected() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let mut request = client.request("/etcdserverpb.Maintenance/Status");
@@ -198,8 +211,9 @@ fn non_utf8_client_api_version_is_rejected() {
 
 #[test]
 fn learner_serves_only_allowed_subset_of_rpcs() {
-    let server = FakeServer::start_default();
-    server.member.state.raft_status.lock().is_learner = true;
+    let leader = TestMember::start();
+    run(leader.add_learner(0xb));
+    let server = leader.start_learner(0xb, local_config());
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -234,10 +248,15 @@ fn learner_serves_only_allowed_subset_of_rpcs() {
 
 #[test]
 fn every_unary_method_is_routed_to_handler() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
+        let delete_all =
+            pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
         for method in METHODS.iter().filter(|method| method.kind == RpcKind::Unary) {
+            // Campaign would otherwise wait for the key that Lock has created.
+            server.propose(RequestField::DeleteRange, &delete_all).await;
+
             let response = client.send(client.request(method.path), grpc_frame(b"")).await;
             assert_ne!(response.text, "routed to the wrong place", "{}", method.path);
             if response.code == Code::Unimplemented as u8 {
@@ -249,7 +268,7 @@ fn every_unary_method_is_routed_to_handler() {
 
 #[test]
 fn auth_service_reports_disabled_authentication() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let response =
@@ -266,8 +285,9 @@ fn auth_service_reports_disabled_authentication() {
 
 #[test]
 fn keepalive_responds_in_order_for_known_and_unknown_leases() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
+        server.grant_lease(1, "k").await;
         let client = GrpcClient::connect(&server.address()).await;
         let mut body = Vec::new();
         for id in [2, 3, 1] {
@@ -284,14 +304,15 @@ fn keepalive_responds_in_order_for_known_and_unknown_leases() {
             .map(|message| pb::LeaseKeepAliveResponse::decode(message.clone()).expect("a reply"))
             .map(|reply| (reply.id, reply.ttl))
             .collect();
-        assert_eq!(replies, [(2, 0), (3, 0), (1, 60)]);
+        assert_eq!(replies, [(2, 0), (3, 0), (1, LEASE_TTL)]);
     });
 }
 
 #[test]
 fn snapshot_streams_blobs_followed_by_sha256() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
+        server.put("k", vec![7; 100_000]).await;
         let client = GrpcClient::connect(&server.address()).await;
         let response =
             client.call("/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {}).await;
@@ -304,20 +325,23 @@ fn snapshot_streams_blobs_followed_by_sha256() {
             .collect();
 
         let (checksum, data) = blobs.split_last().expect("a checksum");
-        let sizes: Vec<(usize, u64)> =
-            data.iter().map(|blob| (blob.blob.len(), blob.remaining_bytes)).collect();
-        assert_eq!(sizes, [(32768, 67232), (32768, 34464), (32768, 1696), (1696, 0)]);
-        assert_eq!(checksum.blob[..], Sha256::digest(vec![0; 100_000])[..]);
+        let db_bytes: Vec<u8> = data.iter().flat_map(|blob| blob.blob.to_vec()).collect();
+        assert!(db_bytes.len() > 100_000);
+        let mut remaining_bytes = db_bytes.len();
+        for blob in data {
+            assert_eq!(blob.blob.len(), remaining_bytes.min(32_768));
+            remaining_bytes -= blob.blob.len();
+            assert_eq!(blob.remaining_bytes, remaining_bytes as u64);
+        }
+        assert_eq!(checksum.blob[..], Sha256::digest(db_bytes)[..]);
         assert_eq!(checksum.remaining_bytes, 0);
     });
 }
 
 #[test]
 fn range_stream_sends_header_and_count_in_last_chunk() {
-    let server = FakeServer::start_default();
-    for n in 0..100 {
-        server.member.insert_key(format!("k{n:03}"), "v");
-    }
+    let server = TestMember::start();
+    run(join_all((0..100).map(|n| server.put(format!("k{n:03}"), "v"))));
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -360,7 +384,7 @@ fn range_stream_sends_header_and_count_in_last_chunk() {
 
 #[test]
 fn range_stream_rejects_custom_sort_order() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let sorted_range = pb::RangeRequest {
@@ -377,39 +401,35 @@ fn range_stream_rejects_custom_sort_order() {
 
 #[test]
 fn large_range_runs_on_read_pool() {
-    use std::sync::atomic::Ordering::SeqCst;
-    let server = FakeServer::start_default();
-    for n in 0..1001 {
-        server.member.insert_key(format!("k{n:04}"), "v");
-    }
+    const RANGE: &str = "/etcdserverpb.KV/Range";
+    let server = TestMember::start();
+    run(join_all((0..1001).map(|n| server.put(format!("k{n:04}"), "v"))));
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-
-        // Returns the number of keys read and the number of read pool jobs used.
-        let read_range = async |limit: i64, end: &'static str| {
-            let jobs_before = server.member.state.pool_jobs.load(SeqCst);
-            let request = pb::RangeRequest {
-                key: "k0000".into(),
-                range_end: end.into(),
-                limit,
-                ..Default::default()
-            };
-            let response = client.call("/etcdserverpb.KV/Range", &request).await;
-            let reply: pb::RangeResponse = response.ok();
-            (reply.kvs.len(), server.member.state.pool_jobs.load(SeqCst) - jobs_before)
+        let range_request = |limit, end: &'static str| pb::RangeRequest {
+            key: "k0000".into(),
+            range_end: end.into(),
+            limit,
+            ..Default::default()
         };
+        let count_keys =
+            async |request| client.call(RANGE, &request).await.ok::<pb::RangeResponse>().kvs.len();
 
-        assert_eq!(read_range(0, "l").await, (1001, 1));
-        assert_eq!(read_range(500, "l").await, (500, 0));
-        assert_eq!(read_range(0, "k0100").await, (100, 0));
-        assert_eq!(read_range(0, "").await, (1, 0));
+        let stall = server.stall_read_pool();
+        assert_eq!(count_keys(range_request(500, "l")).await, 500);
+        assert_eq!(count_keys(range_request(0, "k0100")).await, 100);
+        assert_eq!(count_keys(range_request(0, "")).await, 1);
+        client.assert_call_waits(RANGE, &range_request(0, "l")).await;
+
+        drop(stall);
+        assert_eq!(count_keys(range_request(0, "l")).await, 1001);
     });
 }
 
 #[test]
 fn grpc_health_service_supports_check_and_list() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let check_request =
@@ -427,7 +447,7 @@ fn grpc_health_service_supports_check_and_list() {
 
 #[test]
 fn move_leader_rejects_unknown_target() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let path = "/etcdserverpb.Maintenance/MoveLeader";
@@ -438,7 +458,7 @@ fn move_leader_rejects_unknown_target() {
 
 #[test]
 fn downgrade_rejects_malformed_or_unsupported_version() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let path = "/etcdserverpb.Maintenance/Downgrade";
@@ -458,12 +478,10 @@ fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
         mainstay_limits::ClientLimits::for_tests(),
         256 << 20,
     ));
-    let server = FakeServer::start(crate::ServerConfig {
-        budget: memory_budget.clone(),
-        ..super::fake::local_config()
-    });
-    let state = &server.member.state;
-    state.reads_hang.store(true, Ordering::SeqCst);
+    let setup =
+        Setup::with_config(crate::ServerConfig { budget: memory_budget.clone(), ..local_config() });
+    let [_leader, server] = TestMember::start_cluster_with([Setup::default(), setup]);
+    server.link().drops_reads = true;
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -479,13 +497,13 @@ fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
             let hanging_range = hanging_range.clone();
             hanging_calls.spawn(async move { client.call(RANGE, &hanging_range).await.code });
         }
-        wait_until(|| state.hung_handlers.load(Ordering::SeqCst) == 7).await;
+        // Seven requests fit, and keep their memory while they wait for a read index.
         wait_until(|| memory_budget.waiter_count(MemoryAccount::Requests) == 13).await;
 
         let _: pb::RangeResponse = client.call(RANGE, &small_range).await.ok();
 
         hanging_calls.shutdown().await;
-        wait_until(|| state.hung_handlers.load(Ordering::SeqCst) == 0).await;
+        wait_until(|| memory_budget.used_bytes(MemoryAccount::Requests) == 0).await;
         let _: pb::RangeResponse = client.call(RANGE, &large_range).await.ok();
     });
 }

@@ -16,10 +16,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::client::{GrpcClient, http_get, run, send_http1, wait_until};
-use super::fake::{FakeMember, FakeServer, host_port};
+use super::client::{GrpcClient, http_get, run, send_http1};
 use super::listeners::create_temp_dir;
-use crate::serve::{ApiServer, BindError, ServerConfig};
+use super::member::{TestMember, host_port};
+use crate::serve::{BindError, BoundListeners, ServerConfig};
 
 /// Writes the certificate and its key to `dir`, and returns settings that use them.
 pub(super) fn write_cert_files(dir: &Path, leaf: &LeafCert) -> TlsSettings {
@@ -29,8 +29,8 @@ pub(super) fn write_cert_files(dir: &Path, leaf: &LeafCert) -> TlsSettings {
     )
 }
 
-fn start_tls_server(tls_settings: TlsSettings) -> FakeServer {
-    FakeServer::start(ServerConfig {
+fn start_tls_server(tls_settings: TlsSettings) -> TestMember {
+    TestMember::start_with(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(tls_settings),
         shards: 1,
@@ -146,7 +146,7 @@ fn single_port_serves_plaintext_and_tls() {
     let dir = create_temp_dir("both");
     let authority = TestCa::new();
     let port = mainstay_testing::free_ports().client;
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         client_urls: vec![format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}")],
         client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
         shards: 1,
@@ -327,14 +327,14 @@ fn expect_bind_error(tls_settings: TlsSettings) -> BindError {
         client_tls: Some(tls_settings),
         ..ServerConfig::default()
     };
-    ApiServer::bind(config, super::fake::FakeMember::default()).map(|_| ()).expect_err("refused")
+    BoundListeners::bind(config).map(|_| ()).expect_err("refused")
 }
 
 #[test]
 fn abandoned_tls_handshake_frees_connection_slot() {
     let dir = create_temp_dir("half");
     let authority = TestCa::new();
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
         max_connections: Some(1),
@@ -352,7 +352,6 @@ fn abandoned_tls_handshake_frees_connection_slot() {
         let config = client_config(authority.roots(), None, &["http/1.1"]);
         let stream = connect_tls(&server.address(), config).await.expect("a handshake");
         assert_eq!(send_http1(stream, GET_HEALTH).await.status, 200);
-        wait_until(|| server.member.hung_handlers() == 0).await;
     });
 
     std::fs::remove_dir_all(&dir).expect("removed");
@@ -410,7 +409,7 @@ fn peer_certificate_san_must_match_remote_address() {
         check_client_san: true,
         ..write_cert_files(&dir, &authority.issue_cert())
     };
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         peer_urls: vec!["https://127.0.0.1:0".into()],
         peer_tls: Some(tls_settings),
         shards: 1,

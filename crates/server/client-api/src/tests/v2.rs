@@ -3,27 +3,19 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_member_runtime::RuntimeOptions;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::auth::enable_auth;
 use super::client::{GrpcClient, HttpResponse, run, send_http1};
-use super::fake::local_config;
 use super::gateway::post_json;
-use super::real_member::RealMember;
-use crate::LoginAuthenticator;
+use super::member::{TestMember, local_config};
 use crate::serve::ServerConfig;
 
-fn start_v2_member(name: &str) -> RealMember {
+fn start_v2_member() -> TestMember {
     let config = ServerConfig { enable_v2: true, ..local_config() };
-    RealMember::start_with_login(
-        name,
-        RuntimeOptions::default(),
-        config,
-        LoginAuthenticator::for_tests(),
-    )
+    TestMember::start_with(config)
 }
 
 /// Sends a request written as `METHOD PATH FORM`, and returns the status and the JSON body.
@@ -225,21 +217,21 @@ fn directory_exchanges() -> Vec<V2Exchange> {
 
 #[test]
 fn v2_key_and_directory_responses_match_etcd_3_5() {
-    let member = start_v2_member("v2-keys");
+    let member = start_v2_member();
     run(async {
         for (line, status, body) in key_exchanges().into_iter().chain(directory_exchanges()) {
-            assert_eq!(call_v2(&member.address, line).await, (status, body), "{line}");
+            assert_eq!(call_v2(&member.address(), line).await, (status, body), "{line}");
         }
     });
 }
 
 #[test]
 fn v2_wait_returns_future_and_historical_events() {
-    let member = start_v2_member("v2-wait");
+    let member = start_v2_member();
     run(async {
-        let call_v2 = async |line: &str| call_v2(&member.address, line).await.1;
+        let call_v2 = async |line: &str| call_v2(&member.address(), line).await.1;
         let mut wait_socket =
-            send_v2_request(&member.address, "GET /a?wait=true&recursive=true").await;
+            send_v2_request(&member.address(), "GET /a?wait=true&recursive=true").await;
         let mut head = [0; 4096];
         let read_len = wait_socket.read(&mut head).await.expect("the head arrives immediately");
         let head = String::from_utf8_lossy(&head[..read_len]).to_ascii_lowercase();
@@ -263,7 +255,7 @@ fn v2_wait_returns_future_and_historical_events() {
             (&json!("delete"), &json!("/a"))
         );
 
-        post_json(&member.address, "/v3/kv/compaction", r#"{"revision":"5"}"#).await;
+        post_json(&member.address(), "/v3/kv/compaction", r#"{"revision":"5"}"#).await;
         let compacted_error = call_v2("GET /b?wait=true&waitIndex=2").await;
         assert_eq!(compacted_error["errorCode"], 401);
     });
@@ -271,9 +263,9 @@ fn v2_wait_returns_future_and_historical_events() {
 
 #[test]
 fn v2_ttl_expires_directory_with_its_children() {
-    let member = start_v2_member("v2-ttl");
+    let member = start_v2_member();
     run(async {
-        let call_v2 = async |line: &str| call_v2(&member.address, line).await;
+        let call_v2 = async |line: &str| call_v2(&member.address(), line).await;
         let start_time = Instant::now();
 
         // A response reports the remaining TTL, rounded up to whole seconds.
@@ -310,12 +302,12 @@ fn v2_ttl_expires_directory_with_its_children() {
             (&json!("expire"), &json!("/d"))
         );
         assert_eq!(call_v2("GET /d/x").await.0, 404);
-        let leases = post_json(&member.address, "/v3/lease/leases", "").await.body;
+        let leases = post_json(&member.address(), "/v3/lease/leases", "").await.body;
         assert_eq!(leases["leases"].as_array().map(Vec::len), Some(1), "{leases}");
 
         let (_, update_response) = call_v2("PUT /z value=2").await;
         assert_eq!(update_response["node"]["ttl"], Value::Null);
-        let leases = post_json(&member.address, "/v3/lease/leases", "").await.body;
+        let leases = post_json(&member.address(), "/v3/lease/leases", "").await.body;
         assert_eq!(leases["leases"], Value::Null, "the unused lease is revoked");
     });
 }
@@ -323,26 +315,26 @@ fn v2_ttl_expires_directory_with_its_children() {
 /// A new leader extends leases, so the v3 key of a v2 node may outlive the node's TTL.
 #[test]
 fn v2_overwriting_expired_node_emits_expire_event_first() {
-    let member = start_v2_member("v2-overdue");
+    let member = start_v2_member();
     run(async {
         let base64 = |text: &str| mainstay_types::base64::encode(text.as_bytes());
         let key = base64("etcd-v2/a");
         let value = base64(r#"{"value":"1","expiresMillis":1}"#);
-        post_json(&member.address, "/v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await;
+        post_json(&member.address(), "/v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await;
         let put = json!({"key": key, "value": value, "lease": 7}).to_string();
-        post_json(&member.address, "/v3/kv/put", &put).await;
+        post_json(&member.address(), "/v3/kv/put", &put).await;
 
-        assert_eq!(call_v2(&member.address, "PUT /a value=2&prevExist=false").await.0, 201);
-        let (_, first_event) = call_v2(&member.address, "GET /a?wait=true&waitIndex=3").await;
+        assert_eq!(call_v2(&member.address(), "PUT /a value=2&prevExist=false").await.0, 201);
+        let (_, first_event) = call_v2(&member.address(), "GET /a?wait=true&waitIndex=3").await;
         assert_eq!(first_event["action"], "expire");
     });
 }
 
 #[test]
 fn v2_post_creates_keys_in_insertion_order() {
-    let member = start_v2_member("v2-queue");
+    let member = start_v2_member();
     run(async {
-        let address = member.address.clone();
+        let address = member.address();
         let mut tasks = Vec::new();
         for n in 0..20 {
             let address = address.clone();
@@ -365,23 +357,22 @@ fn v2_post_creates_keys_in_insertion_order() {
 
 #[test]
 fn v2_api_is_disabled_by_default() {
-    let default_member =
-        RealMember::start_with("v2-off", RuntimeOptions::default(), local_config());
+    let default_member = TestMember::start();
     run(async {
-        let socket = send_v2_request(&default_member.address, "GET /").await;
+        let socket = send_v2_request(&default_member.address(), "GET /").await;
         assert_eq!(send_http1(socket, "").await.status, 404);
     });
 }
 
 #[test]
 fn v2_api_rejects_all_requests_when_auth_is_enabled() {
-    let member = start_v2_member("v2-auth");
+    let member = start_v2_member();
     run(async {
-        call_v2(&member.address, "PUT /a value=secret").await;
-        enable_auth(&GrpcClient::connect(&member.address).await).await;
+        call_v2(&member.address(), "PUT /a value=secret").await;
+        enable_auth(&GrpcClient::connect(&member.address()).await).await;
 
         for line in ["GET /a", "PUT /a value=1", "GET /a?wait=true&waitIndex=1", "DELETE /a"] {
-            let (status, error) = call_v2(&member.address, line).await;
+            let (status, error) = call_v2(&member.address(), line).await;
             assert_eq!((status, &error["errorCode"]), (401, &json!(110)), "{line}");
         }
     });

@@ -5,8 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::client::{TIMEOUT, run, wait_until};
-use super::fake::FakeServer;
-use super::real_member::RealMember;
+use super::member::TestMember;
 
 /// Key and accept value from the example in RFC 6455.
 const WEBSOCKET_KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -95,9 +94,9 @@ impl WebSocket {
 
 #[test]
 fn websocket_watch_handles_fragments_ping_and_close() {
-    let member = RealMember::start("websocket-watch");
+    let member = TestMember::start();
     run(async {
-        let mut socket = WebSocket::open(&member.address, "/v3/watch?method=GET").await;
+        let mut socket = WebSocket::open(&member.address(), "/v3/watch?method=GET").await;
         socket.send(FIN | TEXT, br#"{"create_request":{"key":"YQ=="}}"#).await;
         let create_response = socket.read_json().await;
         assert_eq!(create_response["result"]["created"], true);
@@ -120,21 +119,21 @@ fn websocket_watch_handles_fragments_ping_and_close() {
 
 #[test]
 fn websocket_serves_unary_and_streaming_calls() {
-    let member = RealMember::start("websocket-calls");
+    let member = TestMember::start();
     run(async {
         let close_frame = (FIN | CLOSE, 1000u16.to_be_bytes().to_vec());
-        let mut put_socket = WebSocket::open(&member.address, "/v3/kv/put").await;
+        let mut put_socket = WebSocket::open(&member.address(), "/v3/kv/put").await;
         put_socket.send(FIN | TEXT, br#"{"key":"YQ=="}"#).await;
         assert_eq!(put_socket.read_json().await["header"]["revision"], "2");
         assert_eq!(put_socket.read_frame().await, close_frame);
 
-        let mut keepalive_socket = WebSocket::open(&member.address, "/v3/lease/keepalive").await;
+        let mut keepalive_socket = WebSocket::open(&member.address(), "/v3/lease/keepalive").await;
         for _ in 0..2 {
             keepalive_socket.send(FIN | BINARY, br#"{"ID":"7"}"#).await;
             assert_eq!(keepalive_socket.read_json().await["result"]["ID"], "7");
         }
 
-        let mut unknown_path_socket = WebSocket::open(&member.address, "/v3/nowhere").await;
+        let mut unknown_path_socket = WebSocket::open(&member.address(), "/v3/nowhere").await;
         assert_eq!(
             unknown_path_socket.read_json().await,
             json!({ "code": 5, "message": "Not Found", "error": "Not Found" })
@@ -142,7 +141,7 @@ fn websocket_serves_unary_and_streaming_calls() {
         assert_eq!(unknown_path_socket.read_frame().await, close_frame);
 
         let mut snapshot_socket =
-            WebSocket::open(&member.address, "/v3/maintenance/snapshot").await;
+            WebSocket::open(&member.address(), "/v3/maintenance/snapshot").await;
         snapshot_socket.send(FIN | TEXT, b"{}").await;
         assert!(snapshot_socket.read_json().await["result"]["blob"].is_string());
     });
@@ -150,7 +149,7 @@ fn websocket_serves_unary_and_streaming_calls() {
 
 #[test]
 fn websocket_upgrade_checks_version_protocol_and_path() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         for headers in ["", "sec-websocket-version: 12\r\n"] {
             let (_, head) =
@@ -177,7 +176,7 @@ fn websocket_upgrade_checks_version_protocol_and_path() {
 
 #[test]
 fn invalid_frame_closes_websocket_with_error_code() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
     run(async {
         // An unmasked frame, a reserved bit, a stray continuation, and an oversized length.
         for (frame, code) in [
@@ -196,13 +195,14 @@ fn invalid_frame_closes_websocket_with_error_code() {
 
 #[test]
 fn websocket_disconnect_cancels_call() {
-    let server = FakeServer::start_default();
+    let server = TestMember::start();
+    let _stall = server.stall_disk();
     run(async {
         let mut socket = WebSocket::open(&server.address(), "/v3/kv/put").await;
-        socket.send(FIN | TEXT, br#"{"key":"aGFuZw=="}"#).await;
-        wait_until(|| server.member.hung_handlers() == 1).await;
+        socket.send(FIN | TEXT, br#"{"key":"YQ=="}"#).await;
+        wait_until(|| server.handle.proposals_pending() == 1).await;
 
         drop(socket);
-        wait_until(|| server.member.hung_handlers() == 0).await;
+        wait_until(|| server.handle.proposals_pending() == 0).await;
     });
 }

@@ -15,14 +15,14 @@ use crate::gateway::gateway_metadata;
 use crate::grpc::{ResponseBody, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::{ok_response, plain_text_error};
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 use crate::services::internal_client::InternalClient;
 
 impl<S: Service> V2Api<S> {
     /// Serves `/v2/members/NAME`, where `name` is empty, a hexadecimal member ID, or `leader`.
-    pub(super) async fn handle_members<M: MemberApi>(
+    pub(super) async fn handle_members(
         &self,
-        member: &M,
+        member: &LocalMember,
         request: &mut HttpRequest,
         name: &str,
     ) -> Response<ResponseBody> {
@@ -138,7 +138,7 @@ fn added_member_json(response: pb::MemberAddResponse) -> Value {
     json!({ "id": id, "name": "", "peerURLs": member.peer_ur_ls, "clientURLs": [] })
 }
 
-fn handle_get_members<M: MemberApi>(member: &M, name: &str) -> Response<ResponseBody> {
+fn handle_get_members(member: &LocalMember, name: &str) -> Response<ResponseBody> {
     let membership = member.membership();
     let leader = member.raft_status().leader;
     match name {
@@ -155,8 +155,8 @@ fn handle_get_members<M: MemberApi>(member: &M, name: &str) -> Response<Response
 }
 
 /// Serves `/v2/machines` and `/v2/stats/self`, and responds with 404 to any other path.
-pub(super) fn handle_info_request<M: MemberApi>(
-    member: &M,
+pub(super) fn handle_info_request(
+    member: &LocalMember,
     request: &HttpRequest,
     path: &str,
 ) -> Response<ResponseBody> {

@@ -35,7 +35,7 @@ impl LeadershipLog {
         }
         // A leader steps down within its term only if it lost the quorum or was removed.
         if previous_role_and_term == Some((Role::Leader, term))
-            && shared.membership.load().voters().contains(&local_id)
+            && shared.published.membership().voters().contains(&local_id)
         {
             mainstay_events::emit!(
                 shared.options.events,

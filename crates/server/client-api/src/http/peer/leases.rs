@@ -14,7 +14,7 @@ use crate::grpc::ResponseBody;
 use crate::http::HttpEndpoints;
 use crate::http::request::HttpRequest;
 use crate::http::response::{ok_response, plain_text_error};
-use crate::member::{LeaderOnlyResult, MemberApi};
+use crate::local_member::LeaderOnlyResult;
 
 /// Time that a request may wait for a quorum or for the applier (etcd, `leasehttp.applyTimeout`).
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,8 +24,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const NOT_FOUND: &str = "lease not found";
 const NOT_PRIMARY: &str = "not a primary lessor";
 
-pub(super) async fn handle_renew<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+pub(super) async fn handle_renew(
+    http: &HttpEndpoints,
     http_request: HttpRequest,
 ) -> Response<ResponseBody> {
     let request: pb::LeaseKeepAliveRequest = match read_request(http, http_request).await {
@@ -48,8 +48,8 @@ pub(super) async fn handle_renew<M: MemberApi>(
     }
 }
 
-pub(super) async fn handle_time_to_live<M: MemberApi>(
-    http: &HttpEndpoints<M>,
+pub(super) async fn handle_time_to_live(
+    http: &HttpEndpoints,
     http_request: HttpRequest,
 ) -> Response<ResponseBody> {
     let request: leasepb::LeaseInternalRequest = match read_request(http, http_request).await {
@@ -83,15 +83,15 @@ pub(super) async fn handle_time_to_live<M: MemberApi>(
 }
 
 /// Decodes the protobuf body of a POST request, or returns the error response to send.
-async fn read_request<M: MemberApi, T: Message + Default>(
-    http: &HttpEndpoints<M>,
+async fn read_request<T: Message + Default>(
+    http: &HttpEndpoints,
     mut http_request: HttpRequest,
 ) -> Result<T, Response<ResponseBody>> {
     if let Some(refusal) = reject_unless_post(&http_request) {
         return Err(refusal);
     }
 
-    let request_timeout = http.member.settings().request_timeout;
+    let request_timeout = http.member.request_timeout();
     let body =
         http_request.read_body(request_timeout).await.map_err(|read_error| match read_error {
             ReadBodyError::TooLarge => {

@@ -6,16 +6,12 @@ use mainstay_member_runtime::peer_stats::{NetworkStats, PeerStats, SnapshotTrans
 use mainstay_metrics::{Histogram, MetricSample, MetricsTable, Type};
 use mainstay_types::MemberId;
 
-use crate::member::MemberApi;
+use crate::local_member::LocalMember;
 
 type Peers = [(MemberId, Arc<PeerStats>)];
 
 /// Adds the metric families about other members. Without peers, the families stay empty.
-pub(super) fn report_peers<M: MemberApi>(
-    table: &mut MetricsTable,
-    member: &M,
-    network: &NetworkStats,
-) {
+pub(super) fn report_peers(table: &mut MetricsTable, member: &LocalMember, network: &NetworkStats) {
     let local_id = member.identity().member;
     let peers = network.all_peers();
     let link_labels = |remote_id: MemberId| {

@@ -18,16 +18,16 @@ use super::matrix::expected_access_and_request;
 use super::*;
 use crate::api::{Protocol, RpcCall};
 use crate::audit::PendingAuditRecord;
-use crate::tests::client::{GrpcClient, http_get, run, wait_until};
+use crate::tests::client::{GrpcClient, http_get, put_request, run, wait_until};
 use crate::tests::gateway::post_json;
 use crate::tests::listeners::create_temp_dir;
-use crate::tests::real_member::put_request;
+use crate::tests::member::{Setup, TestMember, local_config};
 
 /// A marker for sensitive data, which must never appear in the audit log.
 const SECRET: &str = "hush-hush";
 
 struct AuditFixture {
-    member: RealMember,
+    member: TestMember,
     audit_log: AuditLog,
     path: PathBuf,
 }
@@ -44,14 +44,8 @@ impl AuditFixture {
         let settings = AuditLogSettings { path: path.clone(), rotation: None, policy };
         let audit_log = AuditLog::start(settings).expect("started");
 
-        let authenticator = LoginAuthenticator::for_tests();
-        let member = RealMember::start_with_audit_log(
-            name,
-            RuntimeOptions::default(),
-            local_config(),
-            authenticator,
-            Some(audit_log.clone()),
-        );
+        let member = Setup::with_config(local_config())
+            .start_customized(|server| server.with_audit(Some(audit_log.clone())));
         AuditFixture { member, audit_log, path }
     }
 
@@ -75,7 +69,7 @@ impl Drop for AuditFixture {
 fn audit_log_records_every_rpc() {
     let fixture = AuditFixture::start("audit-all");
     let called_methods = run(async {
-        let client = GrpcClient::connect(&fixture.member.address).await;
+        let client = GrpcClient::connect(&fixture.member.address()).await;
         let root_token = enable_auth(&client).await;
         add_user(&client, &root_token, "bob").await;
         let bob_token = log_in(&client, "bob").await;
@@ -153,7 +147,7 @@ fn txn_with_secrets() -> pb::TxnRequest {
 fn audit_log_omits_values_passwords_and_tokens() {
     let fixture = AuditFixture::start("audit-secrets");
     run(async {
-        let client = GrpcClient::connect(&fixture.member.address).await;
+        let client = GrpcClient::connect(&fixture.member.address()).await;
         let put_response: pb::PutResponse =
             call_with_token(&client, "", "/etcdserverpb.KV/Put", &put_request("p", SECRET))
                 .await
@@ -196,8 +190,8 @@ fn audit_log_omits_values_passwords_and_tokens() {
         )
         .await;
         let body = format!("{{\"key\": \"Zw==\", \"value\": \"{SECRET}");
-        post_json(&fixture.member.address, "/v3/kv/put", &body).await;
-        http_get(&fixture.member.address, &format!("/v3/kv/{SECRET}")).await;
+        post_json(&fixture.member.address(), "/v3/kv/put", &body).await;
+        http_get(&fixture.member.address(), &format!("/v3/kv/{SECRET}")).await;
         assert_eq!(revision, 2);
     });
 
@@ -221,7 +215,7 @@ fn audit_log_omits_values_passwords_and_tokens() {
 fn audit_log_records_canceled_call() {
     let fixture = AuditFixture::start("audit-given-up");
     run(async {
-        let client = GrpcClient::connect(&fixture.member.address).await;
+        let client = GrpcClient::connect(&fixture.member.address()).await;
 
         // The first candidate wins the election, so the second one has to wait.
         let campaign_request =
@@ -293,7 +287,7 @@ fn waiting_calls_do_not_use_up_audit_log_capacity() {
 fn full_audit_log_does_not_delay_lease_renewal() {
     let fixture = AuditFixture::start("audit-renewal");
     run(async {
-        let client = GrpcClient::connect(&fixture.member.address).await;
+        let client = GrpcClient::connect(&fixture.member.address()).await;
         let _slots: Vec<_> = std::iter::from_fn(|| fixture.audit_log.try_reserve()).collect();
 
         let renewal = async {
@@ -312,7 +306,7 @@ fn full_audit_log_does_not_delay_cleanup_of_canceled_lock() {
     let path = "/v3lockpb.Lock/Lock";
 
     run(async {
-        let client = GrpcClient::connect(&fixture.member.address).await;
+        let client = GrpcClient::connect(&fixture.member.address()).await;
 
         // Use long leases: a default lease could expire and delete the key by itself.
         for id in [1, 2] {
@@ -343,8 +337,8 @@ fn full_audit_log_does_not_delay_cleanup_of_canceled_lock() {
         tokio::time::timeout(TIMEOUT, wait_for_watch).await.expect("the call starts watching");
 
         let _slots: Vec<_> = std::iter::from_fn(|| fixture.audit_log.try_reserve()).collect();
-        let revision_before = fixture.member.revision();
+        let revision_before = fixture.member.local.revision();
         waiter.request_stream.send_reset(h2::Reason::CANCEL);
-        wait_until(|| fixture.member.revision() > revision_before).await;
+        wait_until(|| fixture.member.local.revision() > revision_before).await;
     });
 }

@@ -1,13 +1,14 @@
 //! Tests that refused requests reveal nothing about the data, and do not affect other clients.
 
 use mainstay_grpc::errors::PERMISSION_DENIED;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
 use super::*;
-use crate::tests::client::{GrpcClient, run};
-use crate::tests::real_member::{put_request, range_all_request};
+use crate::tests::client::{GrpcClient, put_request, range_all_request, run};
+use crate::tests::member::{Setup, TestMember};
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
@@ -25,9 +26,9 @@ async fn create_write_only_user(client: &GrpcClient) -> AuthTokens {
 /// must not see that error, because it could use it to count keys.
 #[test]
 fn response_length_is_hidden_from_unauthorized_users() {
-    let member = start_auth_member("auth-told-length");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let AuthTokens { root_token, user_token } = create_write_only_user(&client).await;
         for n in 0..30 {
             let large_put = put_request(&format!("secret{n}"), &"x".repeat(1_500_000));
@@ -60,15 +61,10 @@ fn response_length_is_hidden_from_unauthorized_users() {
 #[test]
 fn unauthorized_writes_do_not_raise_the_quota_alarm() {
     let options = RuntimeOptions { quota_bytes: 1_000_000, ..RuntimeOptions::default() };
-    let member = RealMember::start_with_login(
-        "auth-told-quota",
-        options,
-        local_config(),
-        LoginAuthenticator::for_tests(),
-    );
+    let member = Setup::with_options(options).start();
 
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let AuthTokens { root_token, user_token } = create_write_only_user(&client).await;
 
         let large_put = put_request("b", &"x".repeat(1_100_000));
@@ -86,9 +82,9 @@ fn unauthorized_writes_do_not_raise_the_quota_alarm() {
 /// that key.
 #[test]
 fn lease_time_to_live_hides_keys_attached_after_permission_check() {
-    let member = start_auth_member("auth-told-lease");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let AuthTokens { root_token, user_token } = create_write_only_user(&client).await;
         let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 7 };
         let response =
@@ -125,9 +121,9 @@ fn lease_time_to_live_hides_keys_attached_after_permission_check() {
 
 #[test]
 fn authenticate_distinguishes_escaped_and_unescaped_user_names() {
-    let member = start_auth_member("auth-escaped-name");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let root_token = super::enable_auth(&client).await;
         let name = "a\u{10ffe9}";
         let escaped_name = mainstay_proto::name::escape_name(name.as_bytes());

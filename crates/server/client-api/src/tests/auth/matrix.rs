@@ -18,9 +18,9 @@ use mainstay_tls::TlsSettings;
 
 use super::*;
 use crate::serve::ServerConfig;
-use crate::tests::client::{GrpcClient, run};
+use crate::tests::client::{GrpcClient, put_request, run};
 use crate::tests::listeners::create_temp_dir;
-use crate::tests::real_member::put_request;
+use crate::tests::member::{TestMember, host_port, local_config};
 use crate::tests::tls::{client_config, connect_tls, write_cert_files};
 
 /// The callers that etcd accepts for a method (semantics 11.13 to 11.15).
@@ -186,7 +186,7 @@ const AUTH_ERRORS: [&str; 3] =
 
 /// A member with a plain listener, and a TLS listener for clients with certificates.
 struct MatrixFixture {
-    member: RealMember,
+    member: TestMember,
     authority: TestCa,
     cert_dir: PathBuf,
 }
@@ -213,12 +213,7 @@ impl MatrixFixture {
             client_tls: Some(tls_settings),
             ..local_config()
         };
-        let member = RealMember::start_with_login(
-            name,
-            RuntimeOptions::default(),
-            config,
-            LoginAuthenticator::for_tests(),
-        );
+        let member = TestMember::start_with(config);
         MatrixFixture { member, authority, cert_dir: dir }
     }
 
@@ -226,7 +221,9 @@ impl MatrixFixture {
     async fn connect_with_certificate(&self, name: &'static str) -> TestCaller {
         let client_cert = self.authority.issue_named_cert(name, "127.0.0.1");
         let config = client_config(self.authority.roots(), Some(&client_cert), &["h2"]);
-        let stream = connect_tls(&self.member.last_address, config).await.expect("a handshake");
+        let stream = connect_tls(&host_port(&self.member.client_urls[1]), config)
+            .await
+            .expect("a handshake");
         let client = GrpcClient::handshake(stream, "https").await;
 
         let token = String::new();
@@ -237,7 +234,7 @@ impl MatrixFixture {
     /// Returns every kind of caller, with root last, and a lease to which root's secret is
     /// attached.
     async fn create_callers(&self) -> (Vec<TestCaller>, i64) {
-        let client = GrpcClient::connect(&self.member.address).await;
+        let client = GrpcClient::connect(&self.member.address()).await;
         let root_token = enable_auth(&client).await;
         for name in ["alice", "bob", "gone", "changed"] {
             add_user(&client, &root_token, name).await;

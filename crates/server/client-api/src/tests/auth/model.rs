@@ -9,8 +9,8 @@ use pb::request_op::Request as Op;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::tests::client::{GrpcClient, run};
-use crate::tests::real_member::put_request;
+use crate::tests::client::{GrpcClient, put_request, run};
+use crate::tests::member::TestMember;
 
 /// An upper bound that sorts after every generated key.
 const KEY_SPACE_END: [u8; 1] = [0xff];
@@ -262,9 +262,9 @@ async fn create_user_with_role(client: &GrpcClient) -> AuthTokens {
 fn authorization_of_random_requests_matches_permission_model() {
     let env_value = std::env::var("MAINSTAY_PERMISSION_QUESTIONS").ok();
     let target_count: usize = env_value.and_then(|text| text.parse().ok()).unwrap_or(4000);
-    let member = start_auth_member("auth-model");
+    let member = TestMember::start();
     let AuthTokens { root_token, user_token: token } =
-        run(async { create_user_with_role(&GrpcClient::connect(&member.address).await).await });
+        run(async { create_user_with_role(&GrpcClient::connect(&member.address()).await).await });
 
     let mut rng = KeyGenerator(42);
     let mut model = PermissionModel::default();
@@ -274,7 +274,7 @@ fn authorization_of_random_requests_matches_permission_model() {
         run(async {
             let mut clients = Vec::new();
             for _ in 0..4 {
-                clients.push(GrpcClient::connect(&member.address).await);
+                clients.push(GrpcClient::connect(&member.address()).await);
             }
 
             for _ in 0..CHANGES_PER_RUN

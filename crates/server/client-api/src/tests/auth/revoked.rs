@@ -1,7 +1,4 @@
-//! Tests that streams close soon after their caller loses permission, and that authorization
-//! is correct on a member that has not applied the latest auth changes yet.
-
-use std::sync::atomic::Ordering;
+//! Tests that streams close soon after their caller loses permission.
 
 use mainstay_grpc::errors::{INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY};
 use mainstay_proto::authpb::permission::Type;
@@ -10,12 +7,11 @@ use mainstay_proto::prost::Message as _;
 use mainstay_testing::TIMEOUT;
 
 use super::*;
-use crate::tests::client::{GrpcClient, read_response, run, wait_until};
-use crate::tests::fake::FakeServer;
-use crate::tests::real_member::{put_request, range_all_request};
+use crate::tests::client::{GrpcClient, put_request, read_response, run};
+use crate::tests::member::TestMember;
 
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future).await.expect("the operation finishes in time")
@@ -42,7 +38,7 @@ async fn next_watch_response(stream: &mut StreamingCall) -> pb::WatchResponse {
 
 /// Creates bob with roles `b` and `c`, each of which may read and write the key of that name.
 /// Returns the tokens of root and bob.
-async fn create_bob(client: &GrpcClient) -> AuthTokens {
+pub(super) async fn create_bob(client: &GrpcClient) -> AuthTokens {
     let root_token = enable_auth(client).await;
     add_user(client, &root_token, "bob").await;
     for role in ["b", "c"] {
@@ -54,16 +50,16 @@ async fn create_bob(client: &GrpcClient) -> AuthTokens {
     AuthTokens { root_token, user_token: log_in(client, "bob").await }
 }
 
-async fn revoke_role_b(client: &GrpcClient, root_token: &str) {
+pub(super) async fn revoke_role_b(client: &GrpcClient, root_token: &str) {
     let revoke_request = pb::AuthUserRevokeRoleRequest { name: "bob".into(), role: "b".into() };
     call_auth(client, root_token, "UserRevokeRole", &revoke_request).await;
 }
 
 #[test]
 fn role_revocation_cancels_only_affected_watchers() {
-    let member = start_auth_member("auth-revoked-watch");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let mut stream = open_watch(&client, &bob_token, "b").await;
         add_watcher(&mut stream, "c").await;
@@ -92,9 +88,9 @@ fn role_revocation_cancels_only_affected_watchers() {
 
 #[test]
 fn password_change_and_user_deletion_close_streams() {
-    let member = start_auth_member("auth-revoked-user");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let mut watch = open_watch(&client, &bob_token, "b").await;
         let mut root_watch = open_watch(&client, &root_token, "b").await;
@@ -131,9 +127,9 @@ fn password_change_and_user_deletion_close_streams() {
 
 #[test]
 fn keepalive_stream_closes_when_user_loses_access_to_lease_key() {
-    let member = start_auth_member("auth-revoked-lease");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let grant_request = pb::LeaseGrantRequest { ttl: 600, id: 9 };
         let response =
@@ -158,9 +154,9 @@ fn keepalive_stream_closes_when_user_loses_access_to_lease_key() {
 
 #[test]
 fn auth_enable_closes_unauthenticated_streams() {
-    let member = start_auth_member("auth-revoked-enable");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let mut watch = open_watch(&client, "", "b").await;
         let mut keepalive = StreamingCall::open(&client, "", KEEP_ALIVE).await;
         keepalive.send(&pb::LeaseKeepAliveRequest { id: 77 }.encode_to_vec());
@@ -180,9 +176,9 @@ fn auth_enable_closes_unauthenticated_streams() {
 
 #[test]
 fn auth_enable_rechecks_watchers_created_while_disabled() {
-    let member = start_auth_member("auth-revoked-pause");
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let AuthTokens { root_token, user_token: bob_token } = create_bob(&client).await;
         let mut stream = open_watch(&client, &bob_token, "b").await;
 
@@ -200,215 +196,11 @@ fn auth_enable_rechecks_watchers_created_while_disabled() {
 }
 
 #[test]
-fn lagging_member_rejects_changes_with_outdated_root_token() {
-    let member = start_auth_member("auth-revoked-lag");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        let client = GrpcClient::connect(&member.address).await;
-        let root_token = enable_auth(&client).await;
-        let old_auth = member.auth();
-        let name = "root".into();
-        let password = "new".into();
-        let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-        call_auth(&client, &root_token, "UserChangePassword", &request).await;
-
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let state = &lagging_server.member.state;
-        state.tokens.lock().insert("old".into(), "root".into());
-        let methods =
-            ["Auth/UserChangePassword", "Cluster/MemberRemove", "KV/Compact", "Lease/LeaseRevoke"];
-        for method in methods {
-            *state.auth.lock() = old_auth.clone();
-            *state.committed_auth.lock() = Some(member.auth());
-            let response =
-                send_with_token(&client, "old", &format!("/etcdserverpb.{method}"), Vec::new())
-                    .await;
-            assert_eq!(response.text, INVALID_AUTH_TOKEN.message, "{method}");
-        }
-    });
-}
-
-/// `AuthEnable` is committed, but the member has not applied it yet.
-#[test]
-fn lagging_member_rejects_anonymous_changes_once_auth_is_enabled() {
-    let member = start_auth_member("auth-enable-lag");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        let old_auth = member.auth();
-        enable_auth(&GrpcClient::connect(&member.address).await).await;
-
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let state = &lagging_server.member.state;
-        for method in ["Cluster/MemberRemove", "Maintenance/Alarm", "KV/Compact"] {
-            *state.auth.lock() = old_auth.clone();
-            *state.committed_auth.lock() = Some(member.auth());
-            let path = format!("/etcdserverpb.{method}");
-            let response = client.call(&path, &pb::AlarmRequest::default()).await;
-            assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.message, "{method}");
-        }
-    });
-}
-
-/// `AuthEnable` is committed, but the member has not applied it yet.
-#[test]
-fn lagging_member_rejects_anonymous_linearizable_reads_once_auth_is_enabled() {
-    let member = start_auth_member("auth-enable-reads");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        let old_auth = member.auth();
-        enable_auth(&GrpcClient::connect(&member.address).await).await;
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let state = &lagging_server.member.state;
-        let reset_to_old_auth = || {
-            *state.auth.lock() = old_auth.clone();
-            *state.committed_auth.lock() = Some(member.auth());
-        };
-
-        reset_to_old_auth();
-        let ttl_request = pb::LeaseTimeToLiveRequest { id: 1, keys: true };
-        let response = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &ttl_request).await;
-        assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.message);
-
-        reset_to_old_auth();
-        let list_request = pb::MemberListRequest { linearizable: true };
-        let response = client.call("/etcdserverpb.Cluster/MemberList", &list_request).await;
-        assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.message);
-    });
-}
-
-#[test]
-fn missing_lease_does_not_block_keepalive_stream_after_auth_change() {
-    let member = start_auth_member("auth-gone-lease");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        create_bob(&GrpcClient::connect(&member.address).await).await;
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let state = &lagging_server.member.state;
-        *state.auth.lock() = member.auth();
-        state.tokens.lock().insert("token".into(), "bob".into());
-
-        let mut keepalive = StreamingCall::open(&client, "token", KEEP_ALIVE).await;
-        keepalive.send(&pb::LeaseKeepAliveRequest { id: 2 }.encode_to_vec());
-        with_timeout(keepalive.next()).await.expect("a response");
-
-        state.reads_hang.store(true, Ordering::SeqCst);
-        state.auth_changes.send_modify(|changes| *changes += 1);
-        keepalive.send(&pb::LeaseKeepAliveRequest { id: 4 }.encode_to_vec());
-        with_timeout(keepalive.next()).await.expect("a response while the applier is stalled");
-    });
-}
-
-#[test]
-fn keepalive_stream_survives_auth_change_during_permission_check() {
-    let member = start_auth_member("auth-raced-renewal");
-    let fake_server = FakeServer::start_default();
-
-    run(async {
-        let client = GrpcClient::connect(&member.address).await;
-        let root_token = create_bob(&client).await.root_token;
-        let state = &fake_server.member.state;
-        *state.auth.lock() = member.auth();
-        add_user(&client, &root_token, "other").await;
-        *state.auth_after_lease_check.lock() = Some(member.auth());
-        state.tokens.lock().insert("token".into(), "bob".into());
-
-        let client = GrpcClient::connect(&fake_server.address()).await;
-        let mut keepalive = StreamingCall::open(&client, "token", KEEP_ALIVE).await;
-        keepalive.send(&pb::LeaseKeepAliveRequest { id: 5 }.encode_to_vec());
-        with_timeout(keepalive.next()).await.expect("a response");
-        assert!(state.auth_after_lease_check.lock().is_none(), "the users have changed");
-    });
-}
-
-#[test]
-fn lagging_member_renews_lease_for_token_with_newer_auth_revision() {
-    let member = start_auth_member("auth-newer-renewal");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        create_bob(&GrpcClient::connect(&member.address).await).await;
-        let state = &lagging_server.member.state;
-        *state.auth.lock() = member.auth();
-        state.tokens.lock().insert("newer".into(), "bob".into());
-
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let mut keepalive = StreamingCall::open(&client, "newer", KEEP_ALIVE).await;
-        keepalive.send(&pb::LeaseKeepAliveRequest { id: 4 }.encode_to_vec());
-        with_timeout(keepalive.next()).await.expect("a response");
-    });
-}
-
-#[test]
-fn lagging_member_serves_reads_for_valid_users() {
-    let member = start_auth_member("auth-lag-valid");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        let client = GrpcClient::connect(&member.address).await;
-        let disabled_auth = member.auth();
-        let root_token = enable_auth(&client).await;
-        let auth_without_eve = member.auth();
-        let add_request = pb::AuthUserAddRequest {
-            name: "eve".into(),
-            password: "x".into(),
-            ..Default::default()
-        };
-        call_auth(&client, &root_token, "UserAdd", &add_request).await;
-        let grant_request =
-            pb::AuthUserGrantRoleRequest { user: "eve".into(), role: "root".into() };
-        call_auth(&client, &root_token, "UserGrantRole", &grant_request).await;
-
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let state = &lagging_server.member.state;
-        let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
-        let ttl_request = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
-        let calls = [
-            ("KV/Range", range.encode_to_vec()),
-            ("Lease/LeaseTimeToLive", ttl_request),
-            ("Maintenance/Alarm", Vec::new()),
-        ];
-
-        for (applied_auth, token, user) in [
-            (&disabled_auth, "t.99999", "root"),
-            (&disabled_auth, "ahead", "root"),
-            (&auth_without_eve, "t", "root"),
-            (&auth_without_eve, "ahead", "eve"),
-        ] {
-            state.tokens.lock().insert(token.into(), user.into());
-            for (method, request) in calls.clone() {
-                *state.auth.lock() = applied_auth.clone();
-                *state.committed_auth.lock() = Some(member.auth());
-                let response =
-                    send_with_token(&client, token, &format!("/etcdserverpb.{method}"), request)
-                        .await;
-                assert_eq!(response.text, "", "{method} {token}");
-            }
-        }
-
-        *state.auth.lock() = disabled_auth;
-        state.reads_hang.store(true, Ordering::SeqCst);
-        let serializable_range = pb::RangeRequest { serializable: true, ..range }.encode_to_vec();
-        let response = with_timeout(send_with_token(
-            &client,
-            "t.99999",
-            "/etcdserverpb.KV/Range",
-            serializable_range,
-        ))
-        .await;
-        assert_eq!(response.text, "", "a token from before a restore needs no quorum");
-    });
-}
-
-#[test]
 fn outdated_token_is_rejected_before_large_request_is_fully_received() {
-    let member = start_auth_member("auth-outdated-large");
+    let member = TestMember::start();
     run(async {
-        enable_auth(&GrpcClient::connect(&member.address).await).await;
-        let client = GrpcClient::connect(&member.address).await;
+        enable_auth(&GrpcClient::connect(&member.address()).await).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let mut calls = tokio::task::JoinSet::new();
         for _ in 0..8 {
             let mut call = StreamingCall::open(&client, "old.1", "/etcdserverpb.KV/Put").await;
@@ -431,142 +223,5 @@ fn outdated_token_is_rejected_before_large_request_is_fully_received() {
         let first_response =
             with_timeout(calls.join_next()).await.expect("a call").expect("no panic");
         first_response.assert_status(INVALID_AUTH_TOKEN.code, INVALID_AUTH_TOKEN.message);
-    });
-}
-
-/// The token may come from a login that the member has yet to apply, so it may well be valid.
-#[test]
-fn lagging_member_times_out_instead_of_rejecting_unknown_token() {
-    let member = start_auth_member("auth-lag-login");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        enable_auth(&GrpcClient::connect(&member.address).await).await;
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let state = &lagging_server.member.state;
-        *state.auth.lock() = member.auth();
-
-        let range_path = "/etcdserverpb.KV/Range";
-        let timeout = mainstay_grpc::errors::TIMEOUT;
-        for (is_lagging, path, error) in [
-            (false, range_path, INVALID_AUTH_TOKEN),
-            (true, range_path, timeout),
-            (true, WATCH, timeout),
-        ] {
-            state.reads_hang.store(is_lagging, Ordering::SeqCst);
-            let call = send_with_token(&client, "t.99999", path, Vec::new());
-            with_timeout(lagging_server.member.with_short_timeout(call))
-                .await
-                .assert_status(error.code, error.message);
-        }
-    });
-}
-
-#[test]
-fn large_requests_wait_until_lagging_member_applies_login() {
-    let member = start_auth_member("auth-lag-large");
-    let lagging_server = FakeServer::start_default();
-
-    run(async {
-        enable_auth(&GrpcClient::connect(&member.address).await).await;
-        let client = GrpcClient::connect(&lagging_server.address()).await;
-        let state = &lagging_server.member.state;
-        *state.auth.lock() = member.auth();
-        state.reads_hang.store(true, Ordering::SeqCst);
-
-        let key = vec![1; 1 << 20].into();
-        let range = pb::RangeRequest { key, serializable: true, ..Default::default() };
-        let path = "/etcdserverpb.KV/Range";
-        let send_range = || send_with_token(&client, "t.99999", path, range.encode_to_vec());
-        let apply_login = async {
-            wait_until(|| lagging_server.member.hung_handlers() > 0).await;
-            state.tokens.lock().insert("t.99999".into(), "root".into());
-        };
-
-        let calls = async { tokio::join!(send_range(), send_range(), send_range(), apply_login) };
-        let (first, second, third, ()) = with_timeout(calls).await;
-        assert_eq!([first.text, second.text, third.text], ["", "", ""]);
-    });
-}
-
-/// The changes happen after the token was checked, but before the request is authorized.
-#[test]
-fn caller_loses_access_after_password_change_but_not_after_unrelated_role_change() {
-    let member = start_auth_member("auth-racing-change");
-    let fake_server = FakeServer::start_default();
-
-    run(async {
-        let client = GrpcClient::connect(&member.address).await;
-        let state = &fake_server.member.state;
-        let root_token = enable_auth(&client).await;
-        *state.auth.lock() = member.auth();
-        state.tokens.lock().insert("t".into(), "root".into());
-        let caller =
-            crate::authz::caller::identify_by_token(&fake_server.member, "t").expect("valid");
-        let may_read = || {
-            *state.auth.lock() = member.auth();
-            crate::authz::authorize_now(&fake_server.member, &caller, range_all_request()).is_ok()
-        };
-
-        call_auth(
-            &client,
-            &root_token,
-            "RoleAdd",
-            &pb::AuthRoleAddRequest { name: "other".into() },
-        )
-        .await;
-        assert!(may_read());
-
-        let name = "root".into();
-        let password = "another".into();
-        let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-        call_auth(&client, &root_token, "UserChangePassword", &request).await;
-        assert!(!may_read());
-    });
-}
-
-#[test]
-fn lease_renewal_does_not_wait_for_applier_after_unrelated_role_change() {
-    let member = start_auth_member("auth-racing-renewal");
-    let fake_server = FakeServer::start_default();
-
-    run(async {
-        let client = GrpcClient::connect(&member.address).await;
-        let state = &fake_server.member.state;
-        let root_token = create_bob(&client).await.root_token;
-        *state.auth.lock() = member.auth();
-        state.tokens.lock().insert("t".into(), "bob".into());
-        let caller =
-            crate::authz::caller::identify_by_token(&fake_server.member, "t").expect("valid");
-        *state.read_error.lock() = Some(mainstay_grpc::errors::TIMEOUT.status());
-        let may_renew = async |id| {
-            *state.auth.lock() = member.auth();
-            let request = pb::LeaseKeepAliveRequest { id };
-            let keys = async { Ok(vec!["b".into()]) };
-            crate::authz::authorize_renewal_with_leader_fallback(
-                &fake_server.member,
-                &caller,
-                request,
-                keys,
-            )
-            .await
-            .is_ok()
-        };
-
-        call_auth(
-            &client,
-            &root_token,
-            "RoleAdd",
-            &pb::AuthRoleAddRequest { name: "other".into() },
-        )
-        .await;
-        assert_eq!(
-            [may_renew(2).await, may_renew(11).await],
-            [true, true],
-            "unknown and known lease"
-        );
-
-        revoke_role_b(&client, &root_token).await;
-        assert_eq!([may_renew(2).await, may_renew(11).await], [false, false]);
     });
 }

@@ -10,6 +10,8 @@ use rustls::{CipherSuite, ProtocolVersion};
 use tokio::io::AsyncWriteExt as _;
 
 use super::*;
+use crate::tests::client::wait_until;
+use crate::tests::member::{TestMember, host_port};
 
 /// Sets the parameters of a client certificate.
 type CustomizeCert = fn(&mut CertificateParams);
@@ -136,7 +138,7 @@ fn peer_listener_accepts_client_only_certificate_with_matching_san() {
     let ca_file = replace_file(&dir, "ca.pem", authority.pem());
     let start_server = |servers_only: bool, check_client_san: bool| {
         let tls_settings = write_cert_files(&dir, &authority.issue_cert());
-        FakeServer::start(ServerConfig {
+        TestMember::start_with(ServerConfig {
             peer_urls: vec!["https://127.0.0.1:0".into()],
             peer_tls: Some(TlsSettings {
                 flag_prefix: "peer-",
@@ -284,7 +286,7 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
     let mut tls_settings = write_cert_files(&dir, &issue_cert_until(2031));
     tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", authority.pem()));
     let expiry_tracker = Arc::clone(&tls_settings.expiry);
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         metrics_urls: vec!["http://127.0.0.1:0".into()],
         client_tls: Some(tls_settings.clone()),
@@ -348,7 +350,7 @@ fn incomplete_tls_handshake_and_request_head_time_out() {
     let dir = create_temp_dir("tls-slow");
     let authority = TestCa::new();
     let start_server = |handshake_ms: u64, header_ms: u64| {
-        FakeServer::start(ServerConfig {
+        TestMember::start_with(ServerConfig {
             client_urls: vec!["https://127.0.0.1:0".into()],
             client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
             handshake_timeout: Duration::from_millis(handshake_ms),
@@ -390,7 +392,7 @@ fn incomplete_tls_handshake_and_request_head_time_out() {
 fn anonymous_tls_connections_are_evicted_at_connection_limit() {
     let dir = create_temp_dir("tls-crowd");
     let authority = TestCa::new();
-    let server = FakeServer::start(ServerConfig {
+    let server = TestMember::start_with(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
         max_connections: Some(4),

@@ -9,6 +9,8 @@ use rcgen::SerialNumber;
 use rustls::HandshakeKind;
 
 use super::*;
+use crate::tests::client::wait_until;
+use crate::tests::member::{Setup, TestMember, host_port};
 
 fn encode_crls_as_pem(ders: &[Vec<u8>]) -> Vec<u8> {
     let encode_block = |der: &Vec<u8>| {
@@ -151,7 +153,7 @@ fn crl_applies_to_every_listener() {
     let unix_url = format!("unixs://{}", fixture.dir.join("socket").display());
 
     for has_http_listener in [false, true] {
-        let server = FakeServer::start(ServerConfig {
+        let server = TestMember::start_with(ServerConfig {
             client_urls: client_urls(),
             client_http_urls: if has_http_listener { client_urls() } else { Vec::new() },
             metrics_urls: vec!["https://127.0.0.1:0".into(), unix_url.clone()],
@@ -357,8 +359,7 @@ fn audit_log_records_rejected_tls_handshakes() {
         ..ServerConfig::default()
     };
     let audit = Some(audit_log.clone());
-    let server =
-        FakeServer::start_with(FakeMember::default(), config, |server| server.with_audit(audit));
+    let server = Setup::with_config(config).start_customized(|server| server.with_audit(audit));
     let untrusted_cert = TestCa::new().issue_cert();
     let make_client_config =
         |client_cert| client_config(fixture.authority.roots(), client_cert, &["http/1.1"]);

@@ -71,7 +71,7 @@ fn gateway_enforces_same_access_rules_as_grpc() {
     let fixture = MatrixFixture::new("auth-gateway");
     run(async {
         let (callers, lease) = fixture.create_callers().await;
-        let address = &fixture.member.address;
+        let address = &fixture.member.address();
         let mut call_count = 0;
         for caller in callers.iter().filter(|caller| !caller.has_certificate) {
             for (rpc, path) in PATHS {
@@ -169,8 +169,12 @@ fn slightly_altered_paths_are_not_routed_to_rpcs() {
         let (callers, lease) = fixture.create_callers().await;
         for caller in &callers {
             if !caller.has_certificate {
-                assert_paths_without_slash_are_reset(&fixture.member.address, &caller.token, lease)
-                    .await;
+                assert_paths_without_slash_are_reset(
+                    &fixture.member.address(),
+                    &caller.token,
+                    lease,
+                )
+                .await;
             }
 
             for path in RPCS {
@@ -190,7 +194,7 @@ fn slightly_altered_paths_are_not_routed_to_rpcs() {
             for (_, path) in PATHS.iter().filter(|_| !caller.has_certificate) {
                 for variant in [format!("/{path}"), format!("{path}/"), path.to_ascii_uppercase()] {
                     let response =
-                        post_raw_path(&fixture.member.address, &variant, &caller.token).await;
+                        post_raw_path(&fixture.member.address(), &variant, &caller.token).await;
                     let status = if variant.starts_with("//") { "307" } else { "404" };
                     assert!(
                         response.starts_with(&format!("HTTP/1.1 {status}")),

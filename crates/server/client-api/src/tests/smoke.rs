@@ -1,171 +1,25 @@
-//! A fixture that serves a real member with an on-disk data directory, and smoke tests for it.
+//! Smoke tests for the main calls of each service.
 
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
-
-use bytes::{Bytes, BytesMut};
-use mainstay_audit::AuditLog;
-use mainstay_env::Clock;
-use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use bytes::BytesMut;
 use mainstay_grpc::errors;
-use mainstay_member_runtime::{MemberRuntime, NoPeers, RuntimeOptions};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
-use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
-use super::client::{GrpcClient, HttpResponse, grpc_frame, http_get, next_message, run};
-use super::fake::{host_port, local_config};
-use super::listeners::create_temp_dir;
-use crate::serve::{ApiServer, RunningServer, ServerConfig};
-use crate::{LocalMember, LoginAuthenticator};
-
-/// A long election timeout, which yields a request timeout of 85 s and a minimum lease TTL of
-/// 60 s. It does not delay startup, because a single voter becomes leader immediately.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(40);
-
-/// The system clock plus an offset that tests can increase.
-#[derive(Default)]
-struct OffsetClock {
-    system: OsClock,
-    offset: Mutex<Duration>,
-}
-
-impl Clock for OffsetClock {
-    fn now(&self) -> Duration {
-        self.system.now() + *self.offset.lock()
-    }
-
-    fn wall(&self) -> Duration {
-        self.system.wall() + *self.offset.lock()
-    }
-}
-
-/// A single-member cluster and its server. Dropping it stops both and deletes the data.
-pub(super) struct RealMember {
-    clock: Arc<OffsetClock>,
-    dir: PathBuf,
-    runtime: Option<MemberRuntime>,
-    running_server: Option<RunningServer>,
-    /// `host:port` of the first client listener.
-    pub(super) address: String,
-    /// `host:port` of the last client listener.
-    pub(super) last_address: String,
-}
-
-impl RealMember {
-    pub(super) fn start(name: &str) -> RealMember {
-        RealMember::start_with(name, RuntimeOptions::default(), local_config())
-    }
-
-    pub(super) fn start_with(
-        name: &str,
-        options: RuntimeOptions,
-        config: ServerConfig,
-    ) -> RealMember {
-        let login = LoginAuthenticator::with_default_cost(Arc::clone(&options.client_limits));
-        RealMember::start_with_login(name, options, config, login)
-    }
-
-    pub(super) fn start_with_login(
-        name: &str,
-        options: RuntimeOptions,
-        config: ServerConfig,
-        login: LoginAuthenticator,
-    ) -> RealMember {
-        RealMember::start_with_audit_log(name, options, config, login, None)
-    }
-
-    pub(super) fn start_with_audit_log(
-        name: &str,
-        options: RuntimeOptions,
-        config: ServerConfig,
-        login: LoginAuthenticator,
-        audit_log: Option<AuditLog>,
-    ) -> RealMember {
-        let dir = create_temp_dir(name);
-        let options = RuntimeOptions {
-            data_dir: dir.join("data"),
-            election_timeout: ELECTION_TIMEOUT,
-            ..options
-        };
-        let clock = Arc::new(OffsetClock::default());
-        let runtime_clock = Arc::clone(&clock);
-        let mut runtime = MemberRuntime::start(
-            options,
-            Arc::new(OsDisk),
-            runtime_clock,
-            &mut OsRng::new(),
-            Arc::new(NoPeers),
-        )
-        .expect("the member boots");
-        run(runtime.ready());
-
-        let member = LocalMember::new(runtime.handle()).with_login(login);
-        let server =
-            ApiServer::bind(config, member).expect("the listeners bind").with_audit(audit_log);
-        let urls = server.client_urls();
-        let address = host_port(&urls[0]);
-        let last_address = host_port(&urls[urls.len() - 1]);
-        let running_server = server.serve().expect("the shards start");
-
-        RealMember {
-            clock,
-            dir,
-            runtime: Some(runtime),
-            running_server: Some(running_server),
-            address,
-            last_address,
-        }
-    }
-
-    /// Moves the member's clock forward, so that leases expire.
-    pub(super) fn advance_clock(&self, duration: Duration) {
-        *self.clock.offset.lock() += duration;
-    }
-
-    /// Returns the current users and roles.
-    pub(super) fn auth(&self) -> Arc<mainstay_apply::AuthStore> {
-        self.runtime.as_ref().expect("the member runs").handle().auth()
-    }
-
-    pub(super) fn revision(&self) -> i64 {
-        self.runtime.as_ref().expect("the member runs").handle().view().revision()
-    }
-}
-
-impl Drop for RealMember {
-    fn drop(&mut self) {
-        if let Some(running_server) = self.running_server.take() {
-            running_server.shutdown(Duration::from_millis(200));
-        }
-        if let Some(runtime) = self.runtime.take() {
-            runtime.stop();
-        }
-        // Cleanup is best effort and must not fail the test.
-        let _ = std::fs::remove_dir_all(&self.dir);
-    }
-}
-
-pub(super) fn put_request(key: &str, value: &str) -> pb::PutRequest {
-    let key = Bytes::from(key.to_owned());
-    let value = Bytes::from(value.to_owned());
-    pb::PutRequest { key, value, ..Default::default() }
-}
-
-pub(super) fn range_all_request() -> pb::RangeRequest {
-    pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
-}
+use super::client::{
+    GrpcClient, HttpResponse, grpc_frame, http_get, next_message, put_request, range_all_request,
+    run,
+};
+use super::member::TestMember;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 #[test]
-fn real_member_serves_put_range_compact_and_delete() {
-    let member = RealMember::start("real-keys");
+fn member_serves_put_range_compact_and_delete() {
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         for n in 0..5 {
             let reply: pb::PutResponse =
                 client.call(PUT, &put_request(&format!("k{n}"), "v")).await.ok();
@@ -200,10 +54,10 @@ fn real_member_serves_put_range_compact_and_delete() {
 }
 
 #[test]
-fn real_member_serves_write_and_read_only_txns() {
-    let member = RealMember::start("real-txn");
+fn member_serves_write_and_read_only_txns() {
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let to_request_op = |request| pb::RequestOp { request: Some(request) };
 
         let write_txn = pb::TxnRequest {
@@ -244,10 +98,10 @@ fn real_member_serves_write_and_read_only_txns() {
 }
 
 #[test]
-fn real_member_delivers_put_event_to_watcher() {
-    let member = RealMember::start("real-watch");
+fn member_delivers_put_event_to_watcher() {
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let (response, mut stream) = client.open(client.request("/etcdserverpb.Watch/Watch")).await;
         let create_request = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = pb::WatchRequest {
@@ -271,10 +125,10 @@ fn real_member_delivers_put_event_to_watcher() {
 }
 
 #[test]
-fn real_member_grants_renews_and_revokes_lease() {
-    let member = RealMember::start("real-leases");
+fn member_grants_renews_and_revokes_lease() {
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let grant_request = pb::LeaseGrantRequest { id: 0, ttl: 60 };
         let response = client.call("/etcdserverpb.Lease/LeaseGrant", &grant_request).await;
         let lease: pb::LeaseGrantResponse = response.ok();
@@ -303,10 +157,10 @@ fn real_member_grants_renews_and_revokes_lease() {
 }
 
 #[test]
-fn real_member_serves_maintenance_calls() {
-    let member = RealMember::start("real-maintenance");
+fn member_serves_maintenance_calls() {
+    let member = TestMember::start();
     run(async {
-        let client = GrpcClient::connect(&member.address).await;
+        let client = GrpcClient::connect(&member.address()).await;
         let _: pb::PutResponse = client.call(PUT, &put_request("k", "v")).await.ok();
 
         let path = "/etcdserverpb.Maintenance/Status";
@@ -341,10 +195,10 @@ fn real_member_serves_maintenance_calls() {
         let alarm_response: pb::AlarmResponse = client.call(path, &alarm_request).await.ok();
         assert_eq!(alarm_response.alarms.len(), 1);
 
-        let HttpResponse { status, body, .. } = http_get(&member.address, "/health").await;
+        let HttpResponse { status, body, .. } = http_get(&member.address(), "/health").await;
         assert_eq!(status, 503);
         assert_eq!(body, "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n");
-        assert_eq!(http_get(&member.address, "/readyz").await.status, 200);
+        assert_eq!(http_get(&member.address(), "/readyz").await.status, 200);
         let response = client.call(PUT, &put_request("k", "v")).await;
         response.assert_status(errors::NO_SPACE.code, errors::NO_SPACE.message);
     });
