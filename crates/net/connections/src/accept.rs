@@ -215,6 +215,16 @@ async fn accept_connections(
             }
         };
 
+        // The connection limits do not know about a host program, or about its other members.
+        if socket.is_among_last_descriptors() {
+            tracing::warn!(
+                "too many open files: closed a new connection; raise the limit (ulimit -n)"
+            );
+            drop(socket);
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        }
+
         let connection = NewConnection { socket, remote, listener_index, spare_permit };
         if negotiators[next_negotiator % negotiators.len()].send(connection).is_err() {
             return;

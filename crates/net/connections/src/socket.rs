@@ -1,6 +1,7 @@
 //! Common type for TCP and unix sockets.
 
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,6 +16,21 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 pub enum DetachedSocket {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
+}
+
+impl DetachedSocket {
+    /// Returns whether the process is about to run out of file descriptors. The kernel assigns the
+    /// lowest free number, so all descriptors below this socket's are in use.
+    pub(crate) fn is_among_last_descriptors(&self) -> bool {
+        /// Enough for the WAL, the database and a snapshot.
+        const LAST_DESCRIPTORS: u64 = 24;
+
+        let descriptor = match self {
+            DetachedSocket::Tcp(stream) => stream.as_raw_fd(),
+            DetachedSocket::Unix(stream) => stream.as_raw_fd(),
+        };
+        descriptor as u64 + LAST_DESCRIPTORS >= mainstay_env_os::descriptor_limit()
+    }
 }
 
 /// A connected socket that can move between tokio runtimes.

@@ -33,7 +33,7 @@ impl EtcdConfig {
     /// Like [`EtcdConfig::local`], with additional flags that take precedence.
     ///
     /// # Errors
-    /// Fails like [`EtcdConfig::from_args`].
+    /// Fails like [`EtcdConfig::from_args`], or if `args` select another data directory.
     pub fn local_with_args(
         data_dir: impl AsRef<Path>,
         args: impl IntoIterator<Item = impl AsRef<OsStr>>,
@@ -43,7 +43,16 @@ impl EtcdConfig {
             vec!["--name=local".into(), "--data-dir".into(), data_dir.as_ref().into()];
         all_args.extend(LOCAL_ARGS.map(OsString::from));
         all_args.extend(args.into_iter().map(|arg| arg.as_ref().to_owned()));
-        EtcdConfig::from_args(all_args)
+        let EtcdConfig(config) = EtcdConfig::from_args(all_args)?;
+
+        if config.data_dir != data_dir.as_ref() {
+            return Err(StartError::Config(format!(
+                "the arguments change the data directory to {}; use EtcdConfig::from_args with \
+                 --data-dir or --config-file",
+                config.data_dir.display()
+            )));
+        }
+        Ok(EtcdConfig(config))
     }
 
     /// Parses the arguments of the `etcd` binary, such as `["--name=a"]` or

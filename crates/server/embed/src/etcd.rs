@@ -57,7 +57,8 @@ impl Etcd {
     ///
     /// # Errors
     /// Fails if two members have the same name, if an existing member has peer port 0, or if any
-    /// member cannot start. No member is left running.
+    /// member cannot start. No member is left running, but some may have created their data
+    /// directories. Delete those of a new cluster with port 0 before you try again.
     pub fn start_cluster(
         configs: impl IntoIterator<Item = EtcdConfig>,
     ) -> Result<Vec<Etcd>, StartError> {
@@ -73,7 +74,13 @@ impl Etcd {
         for EtcdConfig(config) in &mut configs {
             config.initial_cluster = initial_cluster.join(",");
         }
-        configs.into_iter().map(Etcd::start).collect()
+
+        // A member that repairs its data needs its peers, so none may wait for another's startup.
+        std::thread::scope(|scope| {
+            let start = |config| scope.spawn(|| Etcd::start(config));
+            let starts: Vec<_> = configs.into_iter().map(start).collect();
+            starts.into_iter().map(|start| start.join().expect("startup catches panics")).collect()
+        })
     }
 
     /// Returns the URLs of `--listen-client-urls`, with their actual addresses and ports.

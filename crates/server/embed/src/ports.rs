@@ -58,8 +58,10 @@ fn assign_to_urls(
     }
 
     for url in advertised_urls.iter_mut().filter(|url| has_port_zero(url)) {
-        let candidates =
-            assigned_urls.iter().filter(|listen_url| listen_url.scheme() == url.scheme());
+        let candidates = assigned_urls
+            .iter()
+            .chain(&*listen_urls)
+            .filter(|listen_url| listen_url.scheme() == url.scheme());
         // The hosts differ if, for example, the member listens on 0.0.0.0.
         if let Some(listen_url) =
             candidates.min_by_key(|listen_url| listen_url.host() != url.host())

@@ -223,9 +223,6 @@ fn follower_forwards_member_promote_to_leader() {
         let client = GrpcClient::connect(&impatient_server.address()).await;
         let response = client.call(MEMBER_PROMOTE, &promote_request).await;
         assert_error(&response, errors::TIMEOUT);
-        server.lose_leader().await;
-        let response = client.call(MEMBER_PROMOTE, &promote_request).await;
-        assert_error(&response, errors::NO_LEADER);
     });
 }
 

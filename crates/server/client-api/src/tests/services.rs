@@ -137,8 +137,12 @@ fn puts_and_lease_grants_are_rejected_only_if_cluster_depends_on_full_disk() {
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         server.fill_disk(DiskState::FullAndNotNeeded).await;
 
-        // Rows that cannot be committed make the db look larger than its quota.
-        let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
+        // Rows that cannot be committed make the db look larger than its quota. The applier reports
+        // that, but the put is executed, and no alarm stops the other members.
+        assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, errors::NO_SPACE);
+        server.catch_up().await;
+        assert_eq!(server.handle.view().revision(), 2);
+        assert_eq!(server.local.alarms(), []);
 
         other_follower.fill_disk(DiskState::FullAndNeeded).await;
         server.catch_up().await;

@@ -15,7 +15,7 @@ use crate::support::{
 const PANICS: [(&str, &str); 4] = [
     ("panics-in-startup", "now serving peer/client/metrics"),
     ("panics-in-shutdown", "closing etcd server"),
-    ("panics-in-task", "finished defragment"),
+    ("panics-in-task", "starting defragment"),
     ("panics-in-thread", "storing new hash"),
 ];
 

@@ -1,7 +1,9 @@
 //! Members leave no thread or file descriptor behind. Each test runs in a process of its own.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
@@ -9,6 +11,7 @@ use std::time::Instant;
 use mainstay_embed::{Etcd, StartError};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, TestDirectory, free_ports, gate_or_soak, pause_with_backoff};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::support::{call, config, connect, has_key, new_runtime, put, start, start_cluster};
 
@@ -137,6 +140,32 @@ fn failed_startup_returns_typed_error_and_leaks_nothing() {
         fs::remove_file(&segment).unwrap();
         fs::create_dir(&segment).unwrap();
         assert!(matches!(start_error("running", "--name=running"), StartError::Boot(_)));
+    });
+}
+
+#[test]
+fn clients_cannot_take_last_descriptors_of_host() {
+    check_for_leaks(|dir| {
+        let etcd = start(config(dir, "a", &[]));
+        setrlimit(Resource::Nofile, Rlimit { current: Some(512), maximum: Some(512) }).unwrap();
+        let files = std::iter::repeat_with(|| fs::File::open("/").unwrap());
+        let host_files: Vec<_> = files.take_while(|file| file.as_raw_fd() < 496).collect();
+
+        let address = etcd.client_urls()[0].trim_start_matches("http://");
+        // The first connections may reuse descriptors that the member has closed meanwhile.
+        let mut served_connections = Vec::new();
+        loop {
+            let mut connection = TcpStream::connect(address).unwrap();
+            let result = connection.write_all(b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n");
+            if result.and_then(|()| connection.read_exact(&mut [0])).is_err() {
+                break;
+            }
+            assert!(connection.as_raw_fd() < 504, "the member served one connection too many");
+            served_connections.push(connection);
+        }
+
+        drop(host_files);
+        put(&etcd, "key");
     });
 }
 

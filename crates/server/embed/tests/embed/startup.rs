@@ -1,12 +1,13 @@
 //! Starting a member, and the errors that prevent it.
 
+use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use mainstay_embed::{Etcd, EtcdConfig, NotReadyError, StartError};
 use mainstay_testing::{TestDirectory, free_ports, http};
 
 use crate::support::{
-    config, connect, has_key, list_members, new_runtime, put, put_request, start,
+    config, connect, has_key, list_members, new_runtime, put, put_request, start, start_cluster,
 };
 
 #[test]
@@ -95,4 +96,34 @@ fn start_cluster_rejects_duplicate_names_and_existing_member_with_port_0() {
 
     drop(start_members(["a", "b"]).unwrap());
     assert!(matches!(start_members(["a", "b"]), Err(StartError::Config(_))));
+}
+
+#[test]
+fn start_cluster_repairs_first_member() {
+    let dir = TestDirectory::new("embed-repair");
+    let members = start_cluster(["a", "b", "c"].map(|name| config(dir.path(), name, &[])));
+    put(&members[0], "key");
+    let configs: Vec<_> = members.iter().map(Etcd::config).collect();
+    drop(members);
+
+    let db = std::fs::File::options().write(true).open(dir.path().join("a/member/snap/db"));
+    db.unwrap().write_all_at(&[0xff; 8192], 0).unwrap();
+    assert!(has_key(&start_cluster(configs)[0], "key"));
+}
+
+#[test]
+fn advertised_port_0_gets_fixed_port_of_listener() {
+    let dir = TestDirectory::new("embed-fixed-port");
+    let flag = format!("--listen-client-urls=http://127.0.0.1:{}", free_ports().client);
+    let etcd = start(config(dir.path(), "a", &[&flag]));
+    assert_eq!(list_members(&etcd)[0].client_ur_ls, etcd.client_urls());
+}
+
+#[test]
+fn local_config_rejects_config_file() {
+    let dir = TestDirectory::new("embed-config-file");
+    let file = dir.path().join("etcd.yaml");
+    std::fs::write(&file, "snapshot-count: 500\n").unwrap();
+    let flag = format!("--config-file={}", file.display());
+    assert!(EtcdConfig::local_with_args(dir.path().join("a"), [flag]).is_err());
 }

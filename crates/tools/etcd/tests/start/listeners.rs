@@ -37,7 +37,7 @@ fn peer_listener_serves_only_peer_endpoints() {
     assert_eq!(listed_id, logged_id);
     assert_eq!(members[0]["name"], "m1");
     assert_eq!(members[0]["peerURLs"][0], "http://localhost:2380");
-    assert_eq!(members[0]["clientURLs"][0], "http://127.0.0.1:0");
+    assert_eq!(members[0]["clientURLs"][0], client_url);
 
     let probe_response = get_json(&peer_url, "/raft/probing");
     assert_eq!(probe_response["OK"], true);

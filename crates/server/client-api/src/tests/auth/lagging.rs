@@ -178,7 +178,7 @@ fn missing_lease_does_not_block_keepalive_stream_after_auth_change() {
 
 /// A failed check would close the stream.
 #[test]
-fn keepalive_stream_survives_auth_change_during_permission_check() {
+fn lease_renewal_survives_auth_change_during_permission_check() {
     let member = TestMember::start();
     run(async {
         let client = GrpcClient::connect(&member.address()).await;
@@ -335,19 +335,15 @@ fn lease_renewal_does_not_wait_for_applier_after_unrelated_role_change() {
         leader.grant_lease(11, "b").await;
         let AuthTokens { root_token, user_token } = create_bob(&client).await;
         let caller = identify_by_token(&leader.local, &user_token).expect("valid");
-        let may_renew_immediately = |id| {
+        let check_renewal = |id| {
             let request = pb::LeaseKeepAliveRequest { id };
             let keys = async { Ok(vec!["b".into()]) };
-            let check = authz::authorize_renewal_with_leader_fallback(
-                &leader.local,
-                &caller,
-                request,
-                keys,
-            );
-
+            authz::authorize_renewal_with_leader_fallback(&leader.local, &caller, request, keys)
+        };
+        let may_renew_immediately = |id| {
             // No read barrier can complete without the follower.
             follower.link().set_delivery(Delivery::Paused);
-            let result = check.now_or_never();
+            let result = check_renewal(id).now_or_never();
             follower.link().set_delivery(Delivery::Immediate);
             matches!(result, Some(Ok(_)))
         };
@@ -356,6 +352,9 @@ fn lease_renewal_does_not_wait_for_applier_after_unrelated_role_change() {
         assert_eq!([2, 11].map(may_renew_immediately), [true, true], "unknown and known lease");
 
         revoke_role_b(&client, &root_token).await;
-        assert_eq!([2, 11].map(may_renew_immediately), [false, false]);
+        for id in [2, 11] {
+            let error = check_renewal(id).await.err();
+            assert_eq!(error, Some(mainstay_grpc::errors::PERMISSION_DENIED.status()));
+        }
     });
 }
