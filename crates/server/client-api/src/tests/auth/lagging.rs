@@ -352,9 +352,8 @@ fn lease_renewal_does_not_wait_for_applier_after_unrelated_role_change() {
         assert_eq!([2, 11].map(may_renew_immediately), [true, true], "unknown and known lease");
 
         revoke_role_b(&client, &root_token).await;
-        for id in [2, 11] {
-            let error = check_renewal(id).await.err();
-            assert_eq!(error, Some(mainstay_grpc::errors::PERMISSION_DENIED.status()));
-        }
+        assert_eq!([2, 11].map(may_renew_immediately), [false, false]);
+        let error = check_renewal(11).await.err();
+        assert_eq!(error, Some(mainstay_grpc::errors::PERMISSION_DENIED.status()));
     });
 }
