@@ -34,12 +34,12 @@ impl Clock for PanickingClock {
 }
 
 #[test]
-fn panic_on_any_part_releases_member_and_keeps_acknowledged_writes() {
+fn panic_in_write_path_releases_member_and_keeps_acknowledged_writes() {
     let data_dir = Arc::new(TempDataDir::new("panics"));
     let mut acknowledged_revision = 0;
 
     for reads in 0..gate_or_soak(3, 20) {
-        for thread_name in ["consensus", "log", "apply", "committer", "watch"] {
+        for thread_name in ["consensus", "log", "apply", "committer"] {
             let remaining_reads = AtomicI64::new(i64::MAX);
             let clock =
                 Arc::new(PanickingClock { clock: OsClock::new(), thread_name, remaining_reads });

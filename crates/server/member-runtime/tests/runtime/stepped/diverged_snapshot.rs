@@ -26,12 +26,12 @@ fn snapshot_with_lower_revision_stops_member_until_restart() {
     cluster.nodes[follower].disk = twin_cluster.nodes[follower].disk.copy();
 
     // Deleting a missing key advances the log, but not the revision.
-    let request = pb::DeleteRangeRequest { key: vec![b'k'; 30_000].into(), ..Default::default() };
-    for _ in 0..40 {
+    let request = pb::DeleteRangeRequest { key: "missing".into(), ..Default::default() };
+    for _ in 0..300 {
         let proposal = cluster.handle(leader).propose(RequestField::DeleteRange, &request);
         cluster.block_on(proposal).expect("delete succeeds");
     }
-    cluster.run_for(Duration::from_secs(5));
+    cluster.run_for(Duration::from_secs(40));
 
     cluster.nodes[follower].stalled_parts = vec![PartName::Apply];
     cluster.start(follower);
