@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_embed::{Etcd, ShutdownError, StartError, StopReason};
 use mainstay_proto::etcdserverpb as pb;
@@ -31,10 +32,16 @@ impl PanickingLog {
 
 impl io::Write for PanickingLog {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // After a panic, the subscriber repeats the line in front of the thread's next one.
+        static INJECTED: [AtomicBool; PANICS.len()] =
+            [const { AtomicBool::new(false) }; PANICS.len()];
+
         let line = String::from_utf8_lossy(bytes);
-        for (name, message) in PANICS {
+        for ((name, message), is_injected) in PANICS.into_iter().zip(&INJECTED) {
             let span = format!("etcd{{name={name:?}}}");
-            assert!(!(line.contains(&span) && line.contains(message)), "injected");
+            if line.contains(&span) && line.contains(message) {
+                assert!(is_injected.swap(true, Ordering::Relaxed), "injected");
+            }
         }
         Ok(bytes.len())
     }
