@@ -1,3 +1,5 @@
+//! Tests of the order and the invariants of publication.
+
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 
