@@ -712,6 +712,18 @@ fn voters_for_interrupted_bootstrap(
     identity: MemberIdentity,
 ) -> Option<Vec<InitialVoter>> {
     let Bootstrap::New { local_id: member_id, members } = &options.bootstrap else { return None };
+    // A member's ID derives from its peer URLs, which change at every start with port 0. The stored
+    // cluster ID proves that the member was created alone.
+    if let [member] = &members[..]
+        && options.initial_cluster.is_empty()
+        && membership::cluster_id([identity.member]) == identity.cluster
+    {
+        return Some(initial_voters(&[membership::Member {
+            id: identity.member,
+            ..member.clone()
+        }]));
+    }
+
     let cluster_id = membership::cluster_id(members.iter().map(|member| member.id));
     let is_same_identity = MemberIdentity { cluster: cluster_id, member: *member_id } == identity;
     is_same_identity.then(|| initial_voters(members))
