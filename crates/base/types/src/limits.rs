@@ -68,10 +68,9 @@ pub const READS_UNCONFIRMED_MAX: usize = 65_536;
 /// Maximum number of proposals queued for the consensus thread (Mainstay).
 pub const PROPOSALS_WAITING_MAX: usize = 16_384;
 
-/// Memory used by a process with no clients and no keys (measured, rounded up).
-pub const MEMORY_BASE_BYTES: usize = 16 << 20;
-/// Memory used by a connection with a few small calls (measured, rounded up).
-pub const CONNECTION_BYTES: usize = 48 << 10;
+/// Memory used by an idle connection (measured). Like the next two sizes, it serves to tell which
+/// client uses the memory, and not how much is free.
+pub const CONNECTION_BYTES: usize = 24 << 10;
 /// Memory used by a call with small messages (measured with unread watch streams).
 pub const CALL_BYTES: usize = 12 << 10;
 /// Memory used by a watcher, excluding its keys (measured, rounded up).

@@ -370,6 +370,8 @@ async fn detect_protocol(
     socket.register()?;
     if listener.kind == ListenerKind::Peer {
         socket.set_write_timeout(accept_loop.peer_write_timeout);
+    } else if let AcceptedSocket::Tcp(stream) = &socket {
+        crate::socket::limit_unsent_data(stream);
     }
 
     let allows_plaintext = listener.allows_plaintext;

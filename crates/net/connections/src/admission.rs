@@ -6,6 +6,7 @@
 //! authentication is enabled. Such a connection is *throttled*: reading pauses while that account
 //! is full. A connection is *idle* when it has no open request. See `docs/design/memory.md`.
 
+mod incoming;
 mod open_request;
 #[cfg(test)]
 mod tests;
@@ -32,19 +33,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
 use super::connection_permit::ConnectionPermits;
+use incoming::IncomingData;
 pub use open_request::{OpenRequest, TrackedResponse};
 
 /// How often a connection that is waiting for a slot tries to evict another one. The initial delay
 /// gives a probe, which needs no slot, time to identify itself.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(20);
-/// Size of an HTTP/2 connection's flow control window, as a multiple of the stream window.
-const STREAM_WINDOWS_PER_CONNECTION: usize = 2_048;
-
-/// Returns the flow control window of an HTTP/2 stream in bytes. It scales from 32 KiB at a memory
-/// limit of 256 MiB to 1 MiB at 8 GiB, and bounds the data buffered for a waiting message.
-pub fn stream_window(budget: &MemoryBudget) -> u32 {
-    (budget.limit() / 8_192).clamp(32 << 10, 1 << 20) as u32
-}
+/// The flow control window of an HTTP/2 stream, which lets most requests arrive in one round trip.
+pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Configures the limits of an HTTP/2 server. If `max_concurrent_streams` is `u32::MAX`, the
 /// number of calls is limited only by memory.
@@ -53,15 +49,14 @@ pub fn configure_http2_limits<E>(
     budget: &MemoryBudget,
     max_concurrent_streams: u32,
 ) {
-    let window = stream_window(budget);
-    let connection_window = (window * STREAM_WINDOWS_PER_CONNECTION as u32).min(i32::MAX as u32);
     let max_header_bytes = budget.client_limits().get(Limit::HeaderBytes);
     builder
         .max_concurrent_streams(Some(max_concurrent_streams).filter(|max| *max < u32::MAX))
         .max_pending_accept_reset_streams(RESET_CALLS_MAX)
         .max_header_list_size(u32::try_from(max_header_bytes).unwrap_or(u32::MAX))
-        .initial_stream_window_size(window)
-        .initial_connection_window_size(connection_window);
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        // A call that does not read its requests must not block the other calls.
+        .initial_connection_window_size(i32::MAX as u32);
 }
 
 /// The memory and file descriptors shared by all connections of a group of listeners.
@@ -134,6 +129,7 @@ pub struct ConnectionAdmission {
     open_requests: Cell<usize>,
     /// Number of messages that are waiting for memory.
     pub(crate) waiting_messages: Cell<usize>,
+    pub(crate) incoming: RefCell<IncomingData>,
 }
 
 impl std::fmt::Debug for ConnectionAdmission {
@@ -156,10 +152,12 @@ impl ConnectionAdmission {
     /// Creates the state for a new, untrusted connection. `remote` is the client's address, or
     /// empty for a unix socket.
     pub fn new(control: &Arc<AdmissionControl>, remote: &str) -> ConnectionAdmission {
+        let client = ClientBudget::new(&control.budget, remote);
         ConnectionAdmission {
             control: Arc::clone(control),
             connection_id: control.next_connection_id.fetch_add(1, Ordering::Relaxed),
-            client: ClientBudget::new(&control.budget, remote),
+            incoming: RefCell::new(IncomingData::new(&client)),
+            client,
             connection_memory: Cell::default(),
             is_trusted: Cell::default(),
             is_exempt_from_accounting: Cell::default(),
@@ -205,12 +203,6 @@ impl ConnectionAdmission {
                 || self.client.reserved_bytes(MemoryAccount::Untrusted) > 0)
     }
 
-    /// Returns whether another message may wait for memory. Waiting messages must leave part of
-    /// the connection window free, so that messages that already have memory can arrive.
-    pub(crate) fn can_queue_message(&self) -> bool {
-        self.waiting_messages.get() < STREAM_WINDOWS_PER_CONNECTION / 4 * 3
-    }
-
     /// Sets whether received data is exempt from accounting because another component limits
     /// it. A snapshot from a peer that is not yet trusted may exceed the memory limit.
     pub fn set_exempt_from_accounting(&self, is_exempt: bool) {
@@ -221,7 +213,10 @@ impl ConnectionAdmission {
     /// Sets whether authentication is disabled. If so, every client has full access, and its
     /// data need not be charged as untrusted.
     pub fn set_auth_disabled(&self, is_auth_disabled: bool) {
-        self.is_auth_disabled.set(is_auth_disabled);
+        let was_auth_disabled = self.is_auth_disabled.replace(is_auth_disabled);
+        if is_auth_disabled && !was_auth_disabled {
+            self.mark_idle();
+        }
     }
 
     /// Marks the connection as trusted if authentication is disabled. Call this after a
@@ -232,11 +227,11 @@ impl ConnectionAdmission {
         }
     }
 
-    /// Records the start of a large message. If other calls are open, their data could fill the
-    /// untrusted account before any request completes, and the connection would never become
-    /// trusted. To prevent that, the message is treated like a complete request.
-    pub(crate) fn begin_large_message(&self) {
-        if self.open_requests.get() > 1 {
+    /// Records the start of a message of `length` bytes. If the untrusted account could fill up
+    /// before any request completes, the connection would never become trusted. In that case, the
+    /// message is treated like a complete request.
+    pub(crate) fn begin_large_message(&self, length: usize) {
+        if self.open_requests.get() > 1 || length > self.control.budget.max_untrusted_bytes() {
             self.trust_if_auth_disabled();
         }
     }
@@ -268,8 +263,8 @@ impl ConnectionAdmission {
             let pending_memory = self.client.reserve(MemoryAccount::Connections, CONNECTION_BYTES);
             if control.budget.waiter_count(MemoryAccount::Connections) == 1 {
                 tracing::warn!(
-                    "connections have used up their memory: new connections wait until others \
-                     close; raise the memory limit (--limits=memory-bytes)"
+                    "memory is nearly full: new connections wait until some is freed; \
+                     raise the memory limit (--limits=memory-bytes)"
                 );
             }
             self.connection_memory.set(pending_memory.await.ok());
@@ -314,13 +309,16 @@ impl ConnectionAdmission {
                 if let Poll::Ready(outcome) = connection_future.as_mut().poll(cx) {
                     return Poll::Ready(Some(outcome));
                 }
-                if stall_timer.is_none() && !client.is_awaiting_client() {
+                let needs_ticks =
+                    client.is_awaiting_client() || self.incoming.borrow().is_taking_turns();
+                if stall_timer.is_none() && !needs_ticks {
                     return Poll::Pending;
                 }
 
                 let start_tick_timer = || Box::pin(sleep(self.control.stall_timeout / STALL_TICKS));
                 ready!(stall_timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
                 stall_timer = None;
+                self.incoming.borrow_mut().tick(cx);
                 if client.tick_stall_detector() {
                     client.close(Limit::StallSeconds);
                 }
@@ -330,8 +328,23 @@ impl ConnectionAdmission {
         .await
     }
 
-    /// Returns `Ready` once an untrusted connection has enough memory to continue reading.
+    /// Returns `Ready` once there is enough memory to continue reading.
     pub(crate) fn poll_read_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_exempt_from_accounting.get() {
+            return Poll::Ready(());
+        }
+        if self.is_throttled() {
+            ready!(self.poll_untrusted_capacity(cx));
+        }
+        self.incoming.borrow_mut().poll_ready(cx)
+    }
+
+    fn poll_untrusted_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.is_auth_disabled.get() && self.waiting_messages.get() > 0 {
+            // The message wakes this task when it stops waiting.
+            return Poll::Pending;
+        }
+
         let reserved_bytes = self.reservation.borrow().as_ref().map_or(0, MemoryReservation::bytes);
         let unreserved_bytes =
             self.received_bytes.get().saturating_sub(UNTRUSTED_GUARANTEED_BYTES + reserved_bytes);
@@ -363,12 +376,26 @@ impl ConnectionAdmission {
             empty_slot => empty_slot.insert(extra_memory).set_awaiting_client(true),
         }
 
-        // The borrow fails when called from `poll_read_capacity`, which needs no wakeup.
+        // The borrow fails when called from `poll_untrusted_capacity`, which needs no wakeup.
         let Ok(mut pending_reservation) = self.pending_reservation.try_borrow_mut() else { return };
         let was_waiting = pending_reservation.take().is_some();
         drop(pending_reservation);
         if was_waiting {
             self.client.wake();
+        }
+    }
+
+    /// Records request data that was read from the socket. `is_buffered` tells whether it is held
+    /// until a call reads it, as in HTTP/2, or is only read on demand.
+    pub(crate) fn record_request_data(&self, bytes: usize, is_buffered: bool) {
+        if self.counts_data_as_untrusted() || self.is_exempt_from_accounting.get() {
+            return;
+        }
+
+        let mut incoming = self.incoming.borrow_mut();
+        incoming.record_read(bytes);
+        if is_buffered {
+            incoming.record_buffered(bytes);
         }
     }
 

@@ -19,8 +19,6 @@ pub struct CoalescedWrites<IO>(Rc<RefCell<WriteBuffer<IO>>>);
 struct WriteBuffer<IO> {
     io: IO,
     buffer: Vec<u8>,
-    /// Length at which the buffer is full.
-    max_len: usize,
     written_len: usize,
     /// Whether `io` has accepted all bytes, but may not have sent them yet.
     is_flushing: bool,
@@ -36,11 +34,9 @@ impl<IO> Clone for CoalescedWrites<IO> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> CoalescedWrites<IO> {
-    /// Wraps a connection whose streams have a flow control window of `window` bytes.
-    pub fn new(io: IO, window: u32) -> CoalescedWrites<IO> {
-        let max_len = CONNECTION_WRITE_BUFFER_BYTES_MAX.min(window as usize);
-        let inner =
-            WriteBuffer { io, buffer: Vec::new(), max_len, written_len: 0, is_flushing: false };
+    /// Wraps a connection.
+    pub fn new(io: IO) -> CoalescedWrites<IO> {
+        let inner = WriteBuffer { io, buffer: Vec::new(), written_len: 0, is_flushing: false };
         CoalescedWrites(Rc::new(RefCell::new(inner)))
     }
 
@@ -87,7 +83,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> WriteBuffer<IO> {
 
     /// Returns `Ready` once the buffer has free space, writing it out first if it is full.
     fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.buffer.len() < self.max_len {
+        if self.buffer.len() < CONNECTION_WRITE_BUFFER_BYTES_MAX {
             return Poll::Ready(Ok(()));
         }
         self.poll_write_buffer(cx)
@@ -125,7 +121,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<IO> {
         for buf in bufs {
             // Accept only what fits. The rest stays with the caller, where the memory budget
             // still accounts for it.
-            let chunk = &buf[..buf.len().min(inner.max_len - inner.buffer.len())];
+            let chunk =
+                &buf[..buf.len().min(CONNECTION_WRITE_BUFFER_BYTES_MAX - inner.buffer.len())];
             inner.buffer.extend_from_slice(chunk);
             accepted_len += chunk.len();
         }
@@ -209,7 +206,7 @@ mod tests {
             sent_data: Rc::clone(&sent_data),
             delayed_flush_count: 3,
         };
-        let mut writer = CoalescedWrites::new(io, u32::MAX);
+        let mut writer = CoalescedWrites::new(io);
 
         writer.write_all(b"an answer").await.expect("the buffer has free space");
         poll_fn(|cx| writer.poll_write_buffer(cx)).await.expect("flush succeeds");
@@ -219,7 +216,7 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn coalesced_write_accepts_at_most_buffer_capacity() {
         let (io, _peer) = tokio::io::duplex(1);
-        let write_result = CoalescedWrites::new(io, u32::MAX).write(&vec![0; 1 << 20]).await;
+        let write_result = CoalescedWrites::new(io).write(&vec![0; 1 << 20]).await;
         assert_eq!(write_result.ok(), Some(CONNECTION_WRITE_BUFFER_BYTES_MAX));
     }
 }

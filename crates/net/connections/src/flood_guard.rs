@@ -16,7 +16,8 @@ use mainstay_env_os::wake_after_io;
 use mainstay_limits::Limit;
 use mainstay_limits::memory::MemoryAccount;
 use mainstay_types::limits::{
-    CALL_BYTES, CLIENT_PROGRESS_BYTES_MIN, FRAMES_PER_POLL_MAX, UNTRUSTED_HEADERS_FACTOR,
+    CALL_BYTES, CLIENT_PROGRESS_BYTES_MIN, FRAMES_PER_POLL_MAX, SMALL_MESSAGE_BYTES_MAX,
+    UNTRUSTED_HEADERS_FACTOR,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -126,12 +127,16 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
             return Poll::Pending;
         }
 
-        if this.admission.is_throttled() {
-            ready!(this.admission.poll_read_capacity(cx));
-            ready!(this.poll_read_throttled(cx, buf))?;
+        ready!(this.admission.poll_read_capacity(cx));
+        let read_poll = if this.admission.is_throttled() {
+            this.poll_read_throttled(cx, buf)
         } else {
-            ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
+            Pin::new(&mut this.io).poll_read(cx, buf)
+        };
+        if read_poll.is_pending() {
+            this.admission.incoming.borrow_mut().record_empty_socket();
         }
+        ready!(read_poll)?;
 
         let new_bytes = &buf.filled()[previous_len..];
         match &mut this.frame_counter {
@@ -140,6 +145,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
             }
             None => {
                 this.admission.charge_buffered_bytes(new_bytes.len());
+                this.admission.record_request_data(new_bytes.len(), false);
                 Poll::Ready(Ok(()))
             }
         }
@@ -296,6 +302,13 @@ impl FrameCounter {
             }
             DATA if payload_len > 0 => {
                 admission.charge_buffered_bytes(FRAME_OVERHEAD_BYTES + payload_len);
+                admission.record_request_data(payload_len, true);
+                let is_restricted =
+                    admission.is_throttled() || admission.incoming.borrow().is_taking_turns();
+                if is_restricted && payload_len > SMALL_MESSAGE_BYTES_MAX {
+                    // Let the call run, because it determines how much more may be read.
+                    self.frames_in_poll = FRAMES_PER_POLL_MAX;
+                }
                 return Ok(());
             }
             PING if flags & ACK == 0 => {

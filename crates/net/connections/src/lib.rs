@@ -43,8 +43,8 @@ use std::pin::Pin;
 
 pub use accept::{AcceptLoop, AcceptedConnection, CertRejectionHook, NewConnection};
 pub use admission::{
-    AdmissionControl, ConnectionAdmission, OpenRequest, TrackedResponse, configure_http2_limits,
-    stream_window,
+    AdmissionControl, ConnectionAdmission, OpenRequest, STREAM_WINDOW_BYTES, TrackedResponse,
+    configure_http2_limits,
 };
 pub use authority::AuthorityFilter;
 pub use client_stream::ClientStream;
@@ -63,7 +63,7 @@ pub use raft_handler::{
 pub use request_body::{DRAIN_TIMEOUT, RequestBody, UnreadBody, drain_body};
 pub use rewind::{DetectedProtocol, RewindStream};
 pub use shutdown::{ShutdownSignal, ShutdownTrigger};
-pub use socket::AcceptedSocket;
+pub use socket::{AcceptedSocket, limit_unsent_data};
 
 /// A task to run on an existing server thread. The thread calls the closure, and drives the
 /// resulting future to completion on its `LocalSet`.

@@ -1,12 +1,13 @@
 //! Reads gRPC messages from an HTTP body within the memory budget.
 //!
-//! Memory for a large message is reserved before the message is read. While it waits, flow control
-//! holds its data back at the client, and the connection's other calls continue.
+//! The requests of a trusted client are counted as they arrive. Memory is reserved in advance only
+//! where pausing the socket cannot bound it: to decompress a message, for clients without
+//! credentials, and for the responses that a proxy receives on a shared connection.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
@@ -19,10 +20,7 @@ use mainstay_limits::memory::{
 };
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
 
-use crate::admission::{ConnectionAdmission, stream_window};
-
-/// Memory is reserved for this many copies of a message, as a request is copied into a log entry.
-const MESSAGE_COPIES: usize = 2;
+use crate::admission::{ConnectionAdmission, STREAM_WINDOW_BYTES};
 
 /// Records the rejection of a call that cannot wait for memory, and returns its status.
 pub fn reject_excess_call(client: &ClientBudget) -> Status {
@@ -33,126 +31,74 @@ pub fn reject_excess_call(client: &ClientBudget) -> Status {
     )
 }
 
-/// Returns the status for a call that needs more memory than its account can grant.
+/// Returns the status for a call that needs more memory than can be freed.
 pub fn too_large_status(error: ReservationTooLarge) -> Status {
     Status::new(Code::ResourceExhausted, error.to_string())
 }
 
-/// Reserves memory for the next message of a call. The default value belongs to no connection,
-/// and never waits.
+/// Accounts for the next message of a call. The default value belongs to no connection, and never
+/// waits.
 #[derive(Default)]
 pub struct MessageReservation {
     admission: Option<Rc<ConnectionAdmission>>,
-    /// Overrides the account to charge, for messages that are not requests.
-    account: Option<MemoryAccount>,
-    /// The message length that memory was reserved for, or 0 if there is no reservation.
-    reserved_len: usize,
+    is_response: bool,
+    /// The bytes of the message that count as the connection's incoming data.
+    received_len: usize,
+    is_reserved: bool,
     reservation: Option<MemoryReservation>,
-    queued_message: Option<QueuedMessage>,
-}
-
-/// A message that is waiting for its memory.
-struct QueuedMessage {
-    pending_reservation: PendingReservation,
-    /// Memory reserved for the data that flow control lets through while the message waits.
-    _window_memory: Option<MemoryReservation>,
+    pending_reservation: Option<PendingReservation>,
 }
 
 impl MessageReservation {
     /// Creates an empty reservation for the requests of a call. The connection's task must run
     /// [`ConnectionAdmission::run`].
     pub fn new(admission: &Rc<ConnectionAdmission>) -> MessageReservation {
-        MessageReservation {
-            admission: Some(Rc::clone(admission)),
-            account: None,
-            reserved_len: 0,
-            reservation: None,
-            queued_message: None,
-        }
+        let mut reservation = MessageReservation::default();
+        reservation.admission = Some(Rc::clone(admission));
+        reservation
     }
 
     /// Creates an empty reservation for the responses that a proxy receives.
     pub fn for_responses(admission: &Rc<ConnectionAdmission>) -> MessageReservation {
         let mut reservation = MessageReservation::new(admission);
-        reservation.account = Some(MemoryAccount::Responses);
+        reservation.is_response = true;
         reservation
     }
 
-    fn select_memory_account(
-        &self,
-        admission: &ConnectionAdmission,
-        bytes: usize,
-    ) -> MemoryAccount {
-        // With authentication disabled, the untrusted account must not limit the size of a
-        // connection's first request.
-        let exceeds_untrusted_account =
-            || bytes > admission.client().budget().max_reservation_bytes(MemoryAccount::Untrusted);
-        let is_trusted = admission.is_trusted()
-            || (!admission.counts_data_as_untrusted() && exceeds_untrusted_account());
-        self.account.unwrap_or(if is_trusted {
+    fn account(&self, admission: &ConnectionAdmission) -> MemoryAccount {
+        if self.is_response {
+            MemoryAccount::Responses
+        } else if admission.is_trusted() {
             MemoryAccount::Requests
         } else {
             MemoryAccount::Untrusted
-        })
+        }
     }
 
-    /// Returns `Ready` once a message of up to `length` bytes may be read. Small messages need
-    /// no reservation, and an existing reservation is not enlarged.
+    /// Returns `Ready` once a message of up to `length` bytes may be read.
     ///
     /// # Errors
-    /// Returns `ResourceExhausted` if the message can never fit, or if too many are waiting.
+    /// Returns `ResourceExhausted` if the message can neither fit nor wait.
     pub fn poll_reserve(
         &mut self,
         length: usize,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Status>> {
-        let needs_reservation = self.reserved_len == 0 && length > SMALL_MESSAGE_BYTES_MAX;
-        let Some(admission) = self.admission.clone().filter(|_| needs_reservation) else {
+        let Some(admission) = self.admission.as_ref().filter(|_| length > SMALL_MESSAGE_BYTES_MAX)
+        else {
             return Poll::Ready(Ok(()));
         };
 
-        admission.begin_large_message();
-        let client = admission.client();
-        let mut required_bytes = length.saturating_mul(MESSAGE_COPIES);
-        let account = self.select_memory_account(&admission, required_bytes);
-        if admission.counts_data_as_untrusted() {
-            // Do not reject the message for its size, because the client may need to learn that
-            // its token has expired. Everything that it sends is charged anyway.
-            required_bytes = required_bytes.min(client.budget().max_reservation_bytes(account));
-        }
-
-        let mut immediate_grant = None;
-        if self.queued_message.is_none() {
-            immediate_grant = client.try_reserve(account, required_bytes);
-            if immediate_grant.is_none() {
-                let window_memory = reserve_stream_window(&admission, length)?;
-                admission.waiting_messages.update(|count| count + 1);
-                self.queued_message = Some(QueuedMessage {
-                    pending_reservation: client.reserve(account, required_bytes),
-                    _window_memory: window_memory,
-                });
+        admission.begin_large_message(length);
+        match self.account(admission) {
+            MemoryAccount::Untrusted => self.poll_memory(length, cx),
+            // The proxy copies a response into the frame that it sends to its client.
+            MemoryAccount::Responses => self.poll_memory(2 * length, cx),
+            _ => {
+                self.stop_waiting();
+                Poll::Ready(Ok(()))
             }
         }
-
-        let reservation = match immediate_grant {
-            Some(reservation) => reservation,
-            None => {
-                let queued_message = self.queued_message.as_mut().expect("queued above");
-                let result = ready!(Pin::new(&mut queued_message.pending_reservation).poll(cx));
-                self.release();
-                result.map_err(too_large_status)?
-            }
-        };
-
-        self.reserved_len = length;
-        // The reservation may not be in `account`, if authentication was enabled while it waited.
-        if admission.counts_data_as_untrusted() && reservation.account() == MemoryAccount::Untrusted
-        {
-            admission.keep_reserved_until_idle(reservation);
-        } else {
-            self.reservation.insert(reservation).set_awaiting_client(true);
-        }
-        Poll::Ready(Ok(()))
     }
 
     /// Waits until a message of up to `length` bytes may be read.
@@ -163,50 +109,92 @@ impl MessageReservation {
         poll_fn(|cx| self.poll_reserve(length, cx)).await
     }
 
+    /// Returns `Ready` once `bytes` are reserved. An existing reservation is not enlarged.
+    fn poll_memory(&mut self, mut bytes: usize, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let Some(admission) = self.admission.clone().filter(|_| !self.is_reserved) else {
+            return Poll::Ready(Ok(()));
+        };
+        let client = admission.client();
+        let account = self.account(&admission);
+        if account == MemoryAccount::Untrusted {
+            // Do not reject the message for its size, because the client may need to learn that
+            // its token has expired. Everything that it sends is charged anyway.
+            bytes = bytes.min(client.budget().max_untrusted_bytes() / 2);
+        }
+
+        let pending_reservation = self.pending_reservation.get_or_insert_with(|| {
+            admission.waiting_messages.update(|count| count + 1);
+            client.reserve(account, bytes)
+        });
+        let Poll::Ready(result) = Pin::new(pending_reservation).poll(cx) else {
+            if self.is_response && self.reservation.is_none() {
+                // Flow control lets this much of the response through while it waits.
+                let window_bytes = bytes.min(STREAM_WINDOW_BYTES as usize);
+                let window = client.try_reserve_urgent(MemoryAccount::Calls, window_bytes);
+                self.reservation = Some(window.ok_or_else(|| reject_excess_call(client))?);
+            }
+            return Poll::Pending;
+        };
+        self.stop_waiting();
+
+        let reservation = result.map_err(too_large_status)?;
+        self.is_reserved = true;
+        if admission.counts_data_as_untrusted() && reservation.account() == MemoryAccount::Untrusted
+        {
+            admission.keep_reserved_until_idle(reservation);
+        } else {
+            reservation.set_awaiting_client(account == MemoryAccount::Untrusted);
+            self.reservation = Some(reservation);
+        }
+        Poll::Ready(Ok(()))
+    }
+
     /// Records that part of the message has arrived, which counts as progress by the client.
-    pub fn record_received_bytes(&self, bytes: usize) {
+    pub fn record_received_bytes(&mut self, bytes: usize) {
         if let Some(reservation) = &self.reservation {
             reservation.record_progress(bytes);
         }
+        if let Some(admission) = &self.admission
+            && !admission.counts_data_as_untrusted()
+        {
+            self.received_len += bytes;
+            admission.incoming.borrow_mut().record_delivered(bytes);
+        }
     }
 
-    /// Attaches the memory reservation to the complete `message`. Dropping the message frees it.
-    pub fn finish(&mut self, message: Bytes) -> Bytes {
-        let reservation = self.reservation.take();
-        let required_bytes = message.len() * MESSAGE_COPIES;
-        self.release();
-
+    /// Attributes the complete `message` to the client until it is dropped.
+    pub fn finish(&mut self, mut message: Bytes) -> Bytes {
         let Some(admission) = &self.admission else { return message };
         admission.trust_if_auth_disabled();
-        if message.len() <= SMALL_MESSAGE_BYTES_MAX {
-            return message;
-        }
-        if admission.counts_data_as_untrusted() {
-            // Charge the decompressed size, because a few received bytes can expand to megabytes.
-            admission.charge_buffered_bytes(message.len());
-            return message;
-        }
 
-        let mut reservation = reservation.unwrap_or_else(|| {
-            admission
-                .client()
-                .force_reserve(self.select_memory_account(admission, required_bytes), 0)
-        });
-        reservation.set_awaiting_client(false);
-        reservation.resize(required_bytes);
-        reservation.attach(message)
+        let length = message.len();
+        if length > SMALL_MESSAGE_BYTES_MAX && admission.counts_data_as_untrusted() {
+            // Charge the decompressed size, because a few received bytes can expand to megabytes.
+            admission.charge_buffered_bytes(length);
+        } else if length > SMALL_MESSAGE_BYTES_MAX {
+            let memory = admission.client().force_reserve(self.account(admission), length);
+            message = memory.attach(message);
+        }
+        self.release();
+        message
     }
 
     /// Releases the reserved memory, or stops waiting for it.
     pub fn release(&mut self) {
-        self.reserved_len = 0;
+        self.is_reserved = false;
         self.reservation = None;
+        self.stop_waiting();
+        if let Some(admission) = &self.admission {
+            admission.incoming.borrow_mut().release_message(std::mem::take(&mut self.received_len));
+        }
+    }
 
-        let queued_message = self.queued_message.take();
-        if queued_message.is_some()
+    fn stop_waiting(&mut self) {
+        if self.pending_reservation.take().is_some()
             && let Some(admission) = &self.admission
         {
             admission.waiting_messages.update(|count| count - 1);
+            admission.client().wake();
         }
     }
 }
@@ -217,35 +205,8 @@ impl Drop for MessageReservation {
     }
 }
 
-/// Reserves memory for the data that can arrive while a message is waiting for its reservation.
-/// Returns `None` if the connection is already charged for all received data.
-///
-/// # Errors
-/// Returns `ResourceExhausted` if the message cannot wait, for lack of memory or connection window.
-fn reserve_stream_window(
-    admission: &ConnectionAdmission,
-    message_len: usize,
-) -> Result<Option<MemoryReservation>, Status> {
-    let client = admission.client();
-    // Doubled, because each frame keeps alive the whole buffer that it arrived in.
-    let window_bytes = 2 * message_len.min(stream_window(client.budget()) as usize);
-
-    let mut window_memory = None;
-    if !admission.counts_data_as_untrusted() {
-        window_memory = client.try_reserve(MemoryAccount::Calls, window_bytes);
-        if window_memory.is_none() {
-            return Err(reject_excess_call(client));
-        }
-    }
-
-    if !admission.can_queue_message() {
-        return Err(reject_excess_call(client));
-    }
-    Ok(window_memory)
-}
-
 /// Splits a body into gRPC messages. A message within one DATA frame is a slice of that frame.
-pub struct GrpcMessageReader<B: http_body::Body> {
+pub struct GrpcMessageReader<B: http_body::Body<Data = Bytes> + Unpin> {
     body: B,
     encoding: MessageEncoding,
     max_bytes: usize,
@@ -307,7 +268,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
             // Without a reservation, a message may only decompress to a small size. If that
             // fails, reserve memory and try again below.
             let is_compressed = framed_message[0] == 1;
-            let max_bytes = if is_compressed && self.reservation.reserved_len == 0 {
+            let max_bytes = if is_compressed && !self.reservation.is_reserved {
                 self.max_bytes.min(SMALL_MESSAGE_BYTES_MAX)
             } else {
                 self.max_bytes
@@ -320,7 +281,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
             }
         }
 
-        ready!(self.reservation.poll_reserve(self.max_bytes.min(UNKNOWN_LENGTH_BYTES_MAX), cx))?;
+        ready!(self.reservation.poll_memory(self.max_bytes.min(UNKNOWN_LENGTH_BYTES_MAX), cx))?;
         let framed_message = self.compressed_message.take().expect("stored above");
         let payload = extract_payload(framed_message, self.max_bytes)?;
         Poll::Ready(Ok(Some(self.reservation.finish(payload))))
@@ -374,6 +335,19 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
                 None => return Poll::Ready(Err(Status::internal("unexpected EOF"))),
             }
             self.reservation.record_received_bytes(self.chunk.len());
+        }
+    }
+}
+
+impl<B: http_body::Body<Data = Bytes> + Unpin> Drop for GrpcMessageReader<B> {
+    /// Discards the data that has arrived, so that it no longer counts against the connection.
+    fn drop(&mut self) {
+        let Some(admission) = self.reservation.admission.clone() else { return };
+        let mut cx = Context::from_waker(Waker::noop());
+        while admission.incoming.borrow().has_buffered_data()
+            && let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut self.body).poll_frame(&mut cx)
+        {
+            self.reservation.record_received_bytes(frame.data_ref().map_or(0, Bytes::len));
         }
     }
 }

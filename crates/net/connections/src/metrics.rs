@@ -43,7 +43,11 @@ pub fn add_limit_metrics(table: &mut MetricsTable, budget: &MemoryBudget) {
         sample_accounts(MemoryBudget::waiter_count),
     );
 
-    let help = "Bytes of the memory limit that the key index and clients share.";
-    let samples = vec![MetricSample::Value(Vec::new(), budget.shared_bytes() as f64)];
+    let help = "Memory use in bytes at which large requests and responses start to wait.";
+    let samples = vec![MetricSample::Value(Vec::new(), budget.pressure_threshold() as f64)];
     table.add(Type::Gauge, "mainstay_memory_budget_bytes", help, samples);
+
+    let help = "Measured bytes of memory that the kernel cannot reclaim.";
+    let samples = vec![MetricSample::Value(Vec::new(), budget.measured_bytes() as f64)];
+    table.add(Type::Gauge, "mainstay_memory_used_bytes", help, samples);
 }

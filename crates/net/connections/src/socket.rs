@@ -97,6 +97,15 @@ impl AcceptedSocket {
     }
 }
 
+/// Keeps the kernel from queuing megabytes for a client that does not read, which cgroup v2 counts
+/// toward the memory limit. Data in flight is not limited, so distant clients are not slowed down.
+pub fn limit_unsent_data(stream: &TcpStream) {
+    const UNSENT_BYTES_MAX: u32 = 128 << 10;
+
+    // Without the option, the queued data is still measured.
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+}
+
 fn not_connected_error<T>() -> Poll<io::Result<T>> {
     Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
 }

@@ -54,7 +54,7 @@ macro_rules! define_limits {
 // Columns: variant, name, minimum value, default value, and the effect of reaching the limit.
 define_limits! {
     Memory "memory-bytes" 32 << 20, 0,
-        "refused a call that cannot wait for memory, or closed an untrusted connection for a new one";
+        "refused a call that cannot wait for memory, or closed a connection to make room";
     StallSeconds "stall-seconds" 1, limits::STALL_SECONDS_MAX,
         "closed a connection that stopped sending or reading while others waited for its memory";
     HandshakeSeconds "handshake-seconds" 1, limits::HANDSHAKE_SECONDS_MAX,
@@ -100,7 +100,7 @@ impl Limit {
 /// their rejections appear in its metrics. That is why the type is neither `Clone` nor `Default`.
 #[derive(Debug)]
 pub struct ClientLimits {
-    values: [u64; Limit::ALL.len()],
+    values: [AtomicU64; Limit::ALL.len()],
     refusals: [RefusalCounter; Limit::ALL.len()],
 }
 
@@ -123,7 +123,7 @@ impl ClientLimits {
                 Limit::Memory => available_memory_bytes.unwrap_or(FALLBACK_MEMORY_BYTES),
                 _ => limit.definition().default_value,
             };
-            overrides.get(limit).unwrap_or(default_value)
+            AtomicU64::new(overrides.get(limit).unwrap_or(default_value))
         });
         Arc::new(ClientLimits { values, refusals: Default::default() })
     }
@@ -135,7 +135,11 @@ impl ClientLimits {
 
     /// Returns the value of `limit`, in the unit that its name indicates.
     pub fn get(&self, limit: Limit) -> u64 {
-        self.values[limit as usize]
+        self.values[limit as usize].load(Ordering::Relaxed)
+    }
+
+    fn set_memory_limit(&self, bytes: usize) {
+        self.values[Limit::Memory as usize].store(bytes as u64, Ordering::Relaxed);
     }
 
     /// Returns the value of `limit` as a length or a count.

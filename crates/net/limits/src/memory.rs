@@ -1,49 +1,63 @@
-//! The memory budget: accounts, reservations, fair queueing and stall detection.
+//! The memory budget: decides from measured memory use who may allocate and who has to wait.
 //!
-//! The budget is divided into *accounts*, one for each kind of memory use. A [`ClientBudget`]
-//! reserves bytes in a [`MemoryAccount`] before it allocates them, and drops the
-//! [`MemoryReservation`] when it frees them. A client is *light* if it uses only a small fraction
-//! of an account, and *heavy* otherwise. It is *stalled* if it stops sending or reading while
-//! others wait for its memory.
+//! A [`ClientBudget`] holds a [`MemoryReservation`] for whatever it keeps in memory. Its
+//! [`MemoryAccount`] tells what the memory is for. Every reservation is granted at once until the
+//! process is close to its limit, which is called *pressure*. Memory that is granted for a request
+//! or a response is *promised* until it is allocated, and counts on top of the measurement.
 //!
-//! A reservation that fits immediately takes no lock. The module uses no clock and no thread.
-//! `docs/design/memory.md` explains the design, including why waiting cannot deadlock.
+//! A client is *light* if it holds little memory. It is *stalled* if it stops sending or reading
+//! while others wait for memory.
+//!
+//! The module uses no clock and no thread. `docs/design/memory.md` explains the design, including
+//! why waiting cannot deadlock.
 //!
 //! # Invariants
 //!
 //! - Merged reservations have the same client and account. Otherwise their bytes would be returned
 //!   to an account that was never charged for them.
 
+mod gauge;
+
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_types::format_bytes;
-use mainstay_types::limits::{
-    CLIENT_PROGRESS_BYTES_MIN, MEMORY_BASE_BYTES, SMALL_RESERVATION_BYTES_MAX,
-};
+use mainstay_types::limits::{CLIENT_PROGRESS_BYTES_MIN, SMALL_RESERVATION_BYTES_MAX};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::{ClientLimits, Limit};
+pub use gauge::MemoryMeter;
+use gauge::{Gauge, Level};
 
 /// How many times to call [`ClientBudget::tick_stall_detector`] within `stall-seconds`.
 pub const STALL_TICKS: u32 = 10;
-/// How much longer a client may take to read than to send. The kernel frees socket buffer space
-/// in steps of up to a few megabytes, so a reader's progress is only visible occasionally.
+/// How much longer a client may take to read than to send. Socket buffers and flow control windows
+/// open in large steps, so a reader's progress is only visible occasionally.
 const READ_TIMEOUT_FACTOR: u32 = 6;
+/// A client that holds no more than this in an account is light.
+const LIGHT_CLIENT_BYTES_MAX: usize = 256 << 10;
+/// The memory that all clients without credentials may hold together.
+const UNTRUSTED_BYTES_MAX: usize = 32 << 20;
+/// The interval of [`MemoryBudget::tick`] while memory is short.
+const PRESSURE_TICK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a reservation that cannot fit waits for the member's own queues to drain: a second.
+const TICKS_BEFORE_REFUSAL: usize = 100;
 const ACCOUNT_COUNT: usize = MemoryAccount::ALL.len();
 
-/// A category of memory use with its own share of the budget.
+/// A category of memory use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryAccount {
-    /// The key index, leases and users. These never wait, but leave less memory for clients.
+    /// The key index, leases and users. These never wait.
     Index,
-    /// Partially received messages from peers. Clients cannot use this memory.
+    /// Partially received messages from peers. Pressure does not affect them.
     Replication,
     /// Open connections.
     Connections,
@@ -51,7 +65,9 @@ pub enum MemoryAccount {
     Calls,
     /// Data received from clients that have not presented credentials.
     Untrusted,
-    /// Large requests, from their first byte until they have been handled.
+    /// Requests that have not arrived completely.
+    Incoming,
+    /// Large requests that are being handled.
     Requests,
     /// Large responses, from before they are built until the client has read them.
     Responses,
@@ -59,9 +75,9 @@ pub enum MemoryAccount {
 
 impl MemoryAccount {
     /// All accounts.
-    pub const ALL: [MemoryAccount; 7] = {
+    pub const ALL: [MemoryAccount; 8] = {
         use MemoryAccount::*;
-        [Index, Replication, Connections, Calls, Untrusted, Requests, Responses]
+        [Index, Replication, Connections, Calls, Untrusted, Incoming, Requests, Responses]
     };
 
     /// Returns the name used in metrics and error messages.
@@ -72,13 +88,14 @@ impl MemoryAccount {
             MemoryAccount::Connections => "connections",
             MemoryAccount::Calls => "calls",
             MemoryAccount::Untrusted => "untrusted",
+            MemoryAccount::Incoming => "incoming",
             MemoryAccount::Requests => "requests",
             MemoryAccount::Responses => "responses",
         }
     }
 }
 
-/// The error for a reservation that exceeds the maximum that its account can currently grant.
+/// The error for a reservation that would not fit even if all other calls were complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "mainstay: the call needs {} of memory, and the limit of {} (--limits=memory-bytes) leaves {} \
@@ -91,19 +108,22 @@ pub struct ReservationTooLarge {
     max_bytes: usize,
 }
 
-/// Divides the memory limit of a member among accounts and clients.
+/// Grants memory to the clients of a group of listeners.
 #[derive(Debug)]
 pub struct MemoryBudget {
     client_limits: Arc<ClientLimits>,
-    limit: usize,
-    /// The part of the limit for the index and for clients.
-    shared_bytes: usize,
+    gauge: Arc<Gauge>,
+    siblings: Mutex<Vec<Weak<MemoryBudget>>>,
+    tick_count: AtomicUsize,
+    /// Keeps two threads from promising the same free memory.
+    promise_lock: Mutex<()>,
     used_bytes: [AtomicUsize; ACCOUNT_COUNT],
     /// The length of each queue, readable without locking `queues`.
     queue_lengths: [AtomicUsize; ACCOUNT_COUNT],
     queues: Mutex<[FairQueue; ACCOUNT_COUNT]>,
-    /// All live clients, keyed by the address of their state.
+    /// All live clients, keyed by ID and thus oldest first.
     clients: Mutex<BTreeMap<usize, Weak<ClientState>>>,
+    next_client_id: AtomicUsize,
 }
 
 /// Self-clocked fair queueing (Golestani, 1994): waiting clients receive equal shares of bytes, and
@@ -130,48 +150,48 @@ type GrantResult = Result<MemoryReservation, ReservationTooLarge>;
 struct MemoryWaiter {
     client: ClientBudget,
     bytes: usize,
+    arrival_tick: usize,
     sender: oneshot::Sender<GrantResult>,
 }
 
 impl MemoryBudget {
-    /// Creates the budget of a member, whose size is [`Limit::Memory`].
-    pub fn new(client_limits: Arc<ClientLimits>) -> MemoryBudget {
-        let limit = client_limits.get_usize(Limit::Memory);
-        MemoryBudget::with_limit(client_limits, limit)
+    /// Creates the budget of a member. The caller must keep calling [`MemoryBudget::tick`].
+    pub fn new(client_limits: Arc<ClientLimits>, meter: Box<dyn MemoryMeter>) -> MemoryBudget {
+        let gauge = Gauge::new(meter.refresh(), Some(meter));
+        MemoryBudget::with_gauge(client_limits, Arc::new(gauge))
+    }
+
+    /// Creates a budget of `limit` bytes that takes the sum of its reservations as the measurement.
+    pub fn with_limit(client_limits: Arc<ClientLimits>, limit: usize) -> MemoryBudget {
+        MemoryBudget::with_gauge(client_limits, Arc::new(Gauge::new(limit, None)))
     }
 
     /// Creates a budget of 16 GiB with [`ClientLimits::for_tests`].
     pub fn for_tests() -> Arc<MemoryBudget> {
-        Arc::new(MemoryBudget::new(ClientLimits::for_tests()))
+        Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), 16 << 30))
     }
 
-    /// Creates another budget of `limit` bytes for the same member. The two budgets share their
-    /// [`ClientLimits`], but no memory.
-    pub fn new_sibling(&self, limit: usize) -> MemoryBudget {
-        MemoryBudget::with_limit(Arc::clone(&self.client_limits), limit)
+    /// Creates a budget for other listeners of the same member. It has its own accounts, and
+    /// therefore its own [guaranteed memory](MemoryBudget::guaranteed_bytes).
+    pub fn new_sibling(&self) -> Arc<MemoryBudget> {
+        let client_limits = Arc::clone(&self.client_limits);
+        let sibling = Arc::new(MemoryBudget::with_gauge(client_limits, Arc::clone(&self.gauge)));
+        self.siblings.lock().push(Arc::downgrade(&sibling));
+        sibling
     }
 
-    /// Creates a budget of `limit` bytes. Three eighths of them are set aside for replication, the
-    /// member's queues and allocator overhead.
-    pub fn with_limit(client_limits: Arc<ClientLimits>, limit: usize) -> MemoryBudget {
-        let shared_bytes = (limit / 8 * 5).saturating_sub(MEMORY_BASE_BYTES).max(limit / 4);
-        MemoryBudget::with_shared_bytes(client_limits, limit, shared_bytes)
-    }
-
-    /// Creates a budget in which the index and clients together may use `shared_bytes`.
-    pub fn with_shared_bytes(
-        client_limits: Arc<ClientLimits>,
-        limit: usize,
-        shared_bytes: usize,
-    ) -> MemoryBudget {
+    fn with_gauge(client_limits: Arc<ClientLimits>, gauge: Arc<Gauge>) -> MemoryBudget {
         MemoryBudget {
             client_limits,
-            limit,
-            shared_bytes,
+            gauge,
+            siblings: Mutex::default(),
+            tick_count: AtomicUsize::default(),
+            promise_lock: Mutex::default(),
             used_bytes: Default::default(),
             queue_lengths: Default::default(),
             queues: Mutex::default(),
             clients: Mutex::default(),
+            next_client_id: AtomicUsize::default(),
         }
     }
 
@@ -180,14 +200,59 @@ impl MemoryBudget {
         &self.client_limits
     }
 
-    /// Returns the memory limit, in bytes.
+    /// Returns the current memory limit, in bytes.
     pub fn limit(&self) -> usize {
-        self.limit
+        self.gauge.limit()
     }
 
-    /// Returns the part of the limit that the index and clients share.
-    pub fn shared_bytes(&self) -> usize {
-        self.shared_bytes
+    /// Returns the memory use in bytes at which pressure begins.
+    pub fn pressure_threshold(&self) -> usize {
+        self.gauge.level_bytes(Level::Pressure)
+    }
+
+    /// Returns the bytes that the process used at the last measurement.
+    pub fn measured_bytes(&self) -> usize {
+        self.gauge.measured_bytes()
+    }
+
+    /// Measures the memory use now, which takes microseconds.
+    pub fn measure(&self) {
+        self.gauge.measure();
+    }
+
+    /// Returns the bytes that can be allocated before pressure begins.
+    pub fn free_bytes(&self) -> usize {
+        self.gauge.free_bytes(Level::Pressure)
+    }
+
+    /// Returns whether large requests and responses have to wait.
+    pub fn is_under_pressure(&self) -> bool {
+        self.free_bytes() == 0
+    }
+
+    /// Returns whether even small reservations are granted only to light clients.
+    pub fn is_nearly_full(&self) -> bool {
+        self.gauge.free_bytes(Level::High) == 0
+    }
+
+    /// Returns the bytes that each account may hold regardless of pressure. They keep calls
+    /// moving, including the compaction or deletion that would end the pressure.
+    pub fn guaranteed_bytes(&self) -> usize {
+        self.gauge.tolerance_bytes()
+    }
+
+    /// Returns the bytes that all clients without credentials may hold together.
+    pub fn max_untrusted_bytes(&self) -> usize {
+        UNTRUSTED_BYTES_MAX.min(self.limit() / 8)
+    }
+
+    /// Returns the size of the largest reservation that fits once all current calls are complete.
+    pub fn max_reservation_bytes(&self) -> usize {
+        use MemoryAccount::*;
+
+        let transient_bytes = self.total_bytes(&[Untrusted, Incoming, Requests, Responses]);
+        let lasting_bytes = self.gauge.committed_bytes().saturating_sub(transient_bytes);
+        self.pressure_threshold().saturating_sub(lasting_bytes).max(self.guaranteed_bytes())
     }
 
     /// Returns the number of bytes currently reserved in `account`.
@@ -195,110 +260,123 @@ impl MemoryBudget {
         self.used_bytes[account as usize].load(SeqCst)
     }
 
+    fn total_bytes(&self, accounts: &[MemoryAccount]) -> usize {
+        accounts.iter().map(|account| self.used_bytes(*account)).sum()
+    }
+
     /// Returns the number of reservations queued for `account`.
     pub fn waiter_count(&self, account: MemoryAccount) -> usize {
         self.queue_lengths[account as usize].load(SeqCst)
     }
 
-    /// Returns the size of the largest reservation that the account can grant now.
-    pub fn max_reservation_bytes(&self, account: MemoryAccount) -> usize {
-        self.capacity(account) / 8 * 6
-    }
-
-    /// Returns whether `account` is so full that clients are queued or heavy clients rejected.
-    pub fn is_under_pressure(&self, account: MemoryAccount) -> bool {
-        self.waiter_count(account) > 0
-            || (account == MemoryAccount::Calls
-                && self.used_bytes(account) > self.max_reservation_bytes(account))
+    /// Returns whether any reservation waits for the memory that is held in `account`. Clients
+    /// without credentials mostly wait for their own limit, and only count for their own account.
+    pub fn is_contended(&self, account: MemoryAccount) -> bool {
+        let is_competitor = |other| other == account || other != MemoryAccount::Untrusted;
+        MemoryAccount::ALL
+            .into_iter()
+            .any(|other| is_competitor(other) && self.waiter_count(other) > 0)
     }
 
     /// Returns the name of the client with the most memory in `account`, and its usage in bytes.
     pub fn largest_consumer(&self, account: MemoryAccount) -> Option<(String, usize)> {
-        let clients: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
-        let top_client = clients
-            .into_iter()
-            .map(ClientBudget)
-            .max_by_key(|client| client.reserved_bytes(account))?;
+        let top_client =
+            self.live_clients().into_iter().max_by_key(|client| client.reserved_bytes(account))?;
         Some((top_client.name().to_owned(), top_client.reserved_bytes(account)))
     }
 
-    /// Returns the bytes guaranteed to each client account: an eighth of the memory for clients.
-    /// However large the index grows, clients keep at least a quarter of the shared memory.
-    fn guaranteed_account_bytes(&self) -> usize {
-        let client_bytes = self.shared_bytes.saturating_sub(self.used_bytes(MemoryAccount::Index));
-        client_bytes.max(self.shared_bytes / 4) / 8
+    fn live_clients(&self) -> Vec<ClientBudget> {
+        self.clients.lock().values().filter_map(Weak::upgrade).map(ClientBudget).collect()
     }
 
-    /// Returns the maximum size of `account` in bytes. A client account may borrow any memory
-    /// that is neither used by nor guaranteed to the other accounts.
-    fn capacity(&self, account: MemoryAccount) -> usize {
-        use MemoryAccount::*;
+    /// Updates the limit and the measurement, and acts on them. Returns the time until the next
+    /// call, in which the process is unlikely to use up its free memory.
+    pub fn tick(&self) -> Duration {
+        const GROWTH_BYTES_PER_MILLISECOND_MAX: usize = 2 << 20;
 
-        let guaranteed_bytes = self.guaranteed_account_bytes();
-        match account {
-            // A follower must be able to receive any entry that its leader has accepted.
-            Index | Replication => (self.limit / 2).min(1 << 30),
-            Untrusted => guaranteed_bytes.min(64 << 20),
-            Connections | Calls | Requests | Responses => {
-                let other_accounts_bytes: usize = [Connections, Calls, Requests, Responses]
-                    .into_iter()
-                    .filter(|other| *other != account)
-                    .map(|other| self.used_bytes(other).max(guaranteed_bytes))
-                    .sum();
-                (8 * guaranteed_bytes)
-                    .saturating_sub(other_accounts_bytes + self.used_bytes(Untrusted))
-                    .max(guaranteed_bytes)
+        self.gauge.refresh();
+        self.client_limits.set_memory_limit(self.limit());
+
+        let siblings: Vec<_> = self.siblings.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut is_memory_short = self.is_nearly_full();
+        for budget in siblings.iter().map(Arc::as_ref).chain([self]) {
+            let tick = budget.tick_count.fetch_add(1, Relaxed);
+            budget.close_largest_connections();
+            budget.serve_queues(|waiter| tick >= waiter.arrival_tick + TICKS_BEFORE_REFUSAL);
+            is_memory_short |= budget.is_contended(MemoryAccount::Responses);
+        }
+
+        if is_memory_short {
+            return PRESSURE_TICK_INTERVAL;
+        }
+        let milliseconds = self.free_bytes() / GROWTH_BYTES_PER_MILLISECOND_MAX;
+        Duration::from_millis(milliseconds.clamp(30, 1_000) as u64)
+    }
+
+    /// Closes the connections that hold the most memory, if the process is about to be killed.
+    fn close_largest_connections(&self) {
+        let critical_bytes = self.gauge.level_bytes(Level::Critical);
+        let excess_bytes = self.measured_bytes().saturating_sub(critical_bytes);
+        if excess_bytes == 0 {
+            return;
+        }
+
+        let mut connections = self.live_clients();
+        connections.retain(|client| client.0.waker.lock().is_some());
+        // Connections that are already closing come first, because they are about to free their
+        // memory. Among equals, the newest is closed.
+        connections.sort_by_cached_key(|client| {
+            Reverse((client.is_closed(), client.total_bytes(), client.0.id))
+        });
+
+        // If the member's own data fills the memory, closing its last clients would not help.
+        let held_bytes: usize = connections.iter().map(ClientBudget::total_bytes).sum();
+        let harmless_bytes = 3 * self.guaranteed_bytes();
+        let mut bytes_to_free = excess_bytes.min(held_bytes.saturating_sub(harmless_bytes));
+        for connection in connections {
+            if bytes_to_free == 0 {
+                break;
+            }
+            bytes_to_free = bytes_to_free.saturating_sub(connection.total_bytes());
+            if !connection.is_closed() {
+                connection.close(Limit::Memory);
             }
         }
     }
 
-    /// Charges `bytes` to `account`, unless that fills it beyond `max_fill_eighths` of its
-    /// capacity.
-    fn try_charge(&self, account: MemoryAccount, bytes: usize, max_fill_eighths: usize) -> bool {
-        // Beyond this amount, more memory would not serve clients any faster. It is a soft limit,
-        // which the last reservation may cross.
-        let max_useful_bytes = match account {
-            MemoryAccount::Requests => self.guaranteed_account_bytes().min(256 << 20),
-            MemoryAccount::Responses => 1 << 30,
-            _ => usize::MAX,
-        };
-        let soft_limit = max_useful_bytes / 8 * max_fill_eighths;
-        let hard_limit = self.capacity(account) / 8 * max_fill_eighths;
-
-        let try_add = |used_bytes: usize| {
-            let total_bytes = used_bytes.checked_add(bytes)?;
-            (used_bytes < soft_limit && total_bytes <= hard_limit).then_some(total_bytes)
-        };
-        self.used_bytes[account as usize].fetch_update(SeqCst, SeqCst, try_add).is_ok()
-    }
-
-    /// Returns whether freeing memory in `account` could help a waiter. That is so if the account
-    /// has waiters, or if it uses more than its guaranteed share while any account has waiters.
-    fn is_contended(&self, account: MemoryAccount, used_bytes: usize) -> bool {
-        if self.waiter_count(account) > 0 {
-            return true;
+    /// Returns whether `account` may grow by `bytes`, if memory may fill up to `level`.
+    fn has_room(&self, account: MemoryAccount, bytes: usize, level: Level) -> bool {
+        let account_bytes = self.used_bytes(account).saturating_add(bytes);
+        match account {
+            // A follower must be able to receive any entry that its leader has accepted.
+            MemoryAccount::Replication => account_bytes <= (self.limit() / 2).min(1 << 30),
+            MemoryAccount::Untrusted if account_bytes > self.max_untrusted_bytes() => false,
+            _ => bytes <= self.gauge.free_bytes(level) || account_bytes <= self.guaranteed_bytes(),
         }
-        let has_waiters = MemoryAccount::ALL.iter().any(|other| self.waiter_count(*other) > 0);
-        has_waiters && used_bytes > self.guaranteed_account_bytes()
     }
 
-    /// Grants queued reservations in order while they fit, and fails any that are now too large.
     fn grant_queued_reservations(&self) {
+        // Between ticks, a measurement includes memory that has already been freed.
+        self.serve_queues(|_| !self.gauge.has_meter());
+    }
+
+    /// Grants queued reservations in order while they fit. Fails those that are too large, if
+    /// `may_refuse` allows it.
+    fn serve_queues(&self, may_refuse: impl Fn(&MemoryWaiter) -> bool) {
         let mut queues = self.queues.lock();
         let mut results = Vec::new();
 
-        for (account, queue) in MemoryAccount::ALL.into_iter().zip(&mut *queues) {
+        // Responses come first, because they complete calls.
+        for (account, queue) in MemoryAccount::ALL.into_iter().zip(&mut *queues).rev() {
             while let Some(head) = queue.waiters.first_entry() {
-                let client = &head.get().client;
-                let bytes = head.get().bytes;
-                let max_bytes = self.max_reservation_bytes(account);
-                let max_fill_eighths = client.max_fill_eighths(account, bytes);
-                let result = if self.try_charge(account, bytes, max_fill_eighths) {
-                    Ok(client.create_reservation(account, bytes))
-                } else if bytes > max_bytes {
-                    Err(ReservationTooLarge { bytes, limit: self.limit, max_bytes })
-                } else {
-                    break;
+                let MemoryWaiter { ref client, bytes, .. } = *head.get();
+                let level = client.allowed_level(account, bytes);
+                let result = match client.try_reserve_up_to(account, bytes, level) {
+                    Some(reservation) => Ok(reservation),
+                    None if may_refuse(head.get()) && bytes > self.max_reservation_bytes() => {
+                        Err(self.too_large_error(bytes))
+                    }
+                    None => break,
                 };
 
                 queue.virtual_time = head.key().finish_tag;
@@ -313,6 +391,10 @@ impl MemoryBudget {
             let _ = waiter.sender.send(result);
         }
     }
+
+    fn too_large_error(&self, bytes: usize) -> ReservationTooLarge {
+        ReservationTooLarge { bytes, limit: self.limit(), max_bytes: self.max_reservation_bytes() }
+    }
 }
 
 /// One client's handle to the budget. A client is usually a connection. Cheap to clone.
@@ -322,6 +404,7 @@ pub struct ClientBudget(Arc<ClientState>);
 #[derive(Debug)]
 struct ClientState {
     budget: Arc<MemoryBudget>,
+    id: usize,
     name: String,
     usage_by_account: [AccountUsage; ACCOUNT_COUNT],
     is_closed: AtomicBool,
@@ -350,12 +433,13 @@ impl ClientBudget {
     pub fn new(budget: &Arc<MemoryBudget>, name: &str) -> ClientBudget {
         let state = Arc::new(ClientState {
             budget: Arc::clone(budget),
+            id: budget.next_client_id.fetch_add(1, Relaxed),
             name: name.to_owned(),
             usage_by_account: Default::default(),
             is_closed: AtomicBool::default(),
             waker: Mutex::default(),
         });
-        state.budget.clients.lock().insert(Arc::as_ptr(&state).addr(), Arc::downgrade(&state));
+        state.budget.clients.lock().insert(state.id, Arc::downgrade(&state));
         ClientBudget(state)
     }
 
@@ -388,83 +472,95 @@ impl ClientBudget {
         self.usage(account).bytes.load(Relaxed)
     }
 
-    /// Returns how full a reservation of `bytes` may make `account`, in eighths of its capacity.
-    /// The seventh eighth is kept for small reservations and the last for light clients, so that
-    /// heavy clients cannot block either of them.
-    fn max_fill_eighths(&self, account: MemoryAccount, bytes: usize) -> usize {
-        let total_bytes = self.reserved_bytes(account).saturating_add(bytes);
-        let is_light_client = total_bytes <= self.budget().guaranteed_account_bytes() / 32;
-        if is_light_client {
-            8
-        } else if bytes <= SMALL_RESERVATION_BYTES_MAX {
-            7
-        } else {
-            6
-        }
+    fn total_bytes(&self) -> usize {
+        MemoryAccount::ALL.into_iter().map(|account| self.reserved_bytes(account)).sum()
     }
 
-    /// Creates the reservation for `bytes` that were already charged to `account`.
-    fn create_reservation(&self, account: MemoryAccount, bytes: usize) -> MemoryReservation {
-        self.usage(account).bytes.fetch_add(bytes, Relaxed);
-        self.usage(account).reservation_count.fetch_add(1, Relaxed);
-        MemoryReservation {
-            client: self.clone(),
-            account,
-            bytes,
-            is_awaiting_client: AtomicBool::new(false),
-            is_shared: false,
+    /// Returns how far a reservation of `bytes` may fill the memory. Heavy clients stop earlier, so
+    /// that they cannot block small reservations or light clients.
+    fn allowed_level(&self, account: MemoryAccount, bytes: usize) -> Level {
+        let is_light = self.reserved_bytes(account).saturating_add(bytes) <= LIGHT_CLIENT_BYTES_MAX;
+        let is_stranger = matches!(account, MemoryAccount::Connections | MemoryAccount::Untrusted);
+        if is_light && !is_stranger {
+            Level::Critical
+        } else if bytes <= SMALL_RESERVATION_BYTES_MAX {
+            Level::High
+        } else {
+            Level::Pressure
         }
     }
 
     /// Reserves `bytes` if they fit immediately. Only small reservations and light clients may
     /// bypass queued reservations.
     pub fn try_reserve(&self, account: MemoryAccount, bytes: usize) -> Option<MemoryReservation> {
-        let budget = self.budget();
-        let max_fill_eighths = self.max_fill_eighths(account, bytes);
-        let may_proceed = max_fill_eighths > 6 || budget.waiter_count(account) == 0;
-        if !may_proceed {
+        let level = self.allowed_level(account, bytes);
+        if level == Level::Pressure && self.budget().waiter_count(account) > 0 {
             return None;
         }
-        self.try_reserve_with_fill_limit(account, bytes, max_fill_eighths)
+        self.try_reserve_up_to(account, bytes, level)
     }
 
-    /// Reserves `bytes` for work that cannot wait. Bypasses the queue, and may fill the account.
+    /// Reserves `bytes` for work that cannot wait, with the priority of a small reservation.
     pub fn try_reserve_urgent(
         &self,
         account: MemoryAccount,
         bytes: usize,
     ) -> Option<MemoryReservation> {
-        self.try_reserve_with_fill_limit(account, bytes, 8)
+        self.try_reserve_up_to(account, bytes, Level::High)
     }
 
-    fn try_reserve_with_fill_limit(
+    fn try_reserve_up_to(
         &self,
         account: MemoryAccount,
         bytes: usize,
-        max_fill_eighths: usize,
+        level: Level,
     ) -> Option<MemoryReservation> {
-        if self.budget().try_charge(account, bytes, max_fill_eighths) {
-            Some(self.create_reservation(account, bytes))
-        } else {
-            None
-        }
+        let budget = self.budget();
+        let is_promise = matches!(account, MemoryAccount::Requests | MemoryAccount::Responses);
+        let _guard = is_promise.then(|| budget.promise_lock.lock());
+        let has_room = budget.has_room(account, bytes, level);
+        has_room.then(|| self.create_reservation(account, bytes, is_promise))
     }
 
-    /// Reserves `bytes` that are already allocated, even if that overdraws the account.
+    /// Records `bytes` that are already allocated, whether or not they fit.
     pub fn force_reserve(&self, account: MemoryAccount, bytes: usize) -> MemoryReservation {
-        self.budget().used_bytes[account as usize].fetch_add(bytes, SeqCst);
-        self.create_reservation(account, bytes)
+        self.create_reservation(account, bytes, false)
+    }
+
+    fn create_reservation(
+        &self,
+        account: MemoryAccount,
+        bytes: usize,
+        is_promise: bool,
+    ) -> MemoryReservation {
+        let budget = self.budget();
+        budget.used_bytes[account as usize].fetch_add(bytes, SeqCst);
+        self.usage(account).bytes.fetch_add(bytes, Relaxed);
+        self.usage(account).reservation_count.fetch_add(1, Relaxed);
+        if is_promise {
+            budget.gauge.add_promise(bytes);
+        } else {
+            budget.gauge.record_allocation(bytes);
+        }
+
+        MemoryReservation {
+            client: self.clone(),
+            account,
+            bytes,
+            promised_bytes: AtomicUsize::new(if is_promise { bytes } else { 0 }),
+            is_awaiting_client: AtomicBool::new(false),
+            is_shared: false,
+        }
     }
 
     /// Returns a future that resolves once `bytes` are reserved. To avoid a deadlock, the caller
     /// must not hold a reservation in this account that only it can release.
     ///
     /// # Errors
-    /// The future fails if `bytes` exceeds what the account can grant to one reservation.
+    /// The future fails if `bytes` would not fit even if all other calls were complete.
     pub fn reserve(&self, account: MemoryAccount, bytes: usize) -> PendingReservation {
         let budget = self.budget();
         let (sender, receiver) = oneshot::channel();
-        let max_bytes = budget.max_reservation_bytes(account);
         let mut future =
             PendingReservation { client: self.clone(), account, position: None, receiver };
 
@@ -472,9 +568,8 @@ impl ClientBudget {
             Some(reservation) => {
                 let _ = sender.send(Ok(reservation));
             }
-            None if bytes > max_bytes => {
-                let _ =
-                    sender.send(Err(ReservationTooLarge { bytes, limit: budget.limit, max_bytes }));
+            None if bytes > budget.pressure_threshold() => {
+                let _ = sender.send(Err(budget.too_large_error(bytes)));
             }
             None => {
                 let mut queues = budget.queues.lock();
@@ -486,9 +581,9 @@ impl ClientBudget {
                 queue.arrival_count += 1;
                 let position = QueuePosition { finish_tag, arrival_number: queue.arrival_count };
                 future.position = Some(position);
-                queue
-                    .waiters
-                    .insert(position, MemoryWaiter { client: self.clone(), bytes, sender });
+                let arrival_tick = budget.tick_count.load(Relaxed);
+                let waiter = MemoryWaiter { client: self.clone(), bytes, arrival_tick, sender };
+                queue.waiters.insert(position, waiter);
                 budget.queue_lengths[account as usize].store(queue.waiters.len(), SeqCst);
                 drop(queues);
 
@@ -543,8 +638,7 @@ impl ClientBudget {
 
         let budget = self.budget();
         let stalled_ticks = usage.stalled_ticks.fetch_add(1, Relaxed);
-        stalled_ticks >= STALL_TICKS as usize * timeout_factor
-            && budget.is_contended(account, budget.used_bytes(account))
+        stalled_ticks >= STALL_TICKS as usize * timeout_factor && budget.is_contended(account)
     }
 
     /// Registers the task to wake when the client is closed or stall detection must start.
@@ -574,7 +668,7 @@ impl ClientBudget {
 
 impl Drop for ClientState {
     fn drop(&mut self) {
-        self.budget.clients.lock().remove(&std::ptr::from_ref(self).addr());
+        self.budget.clients.lock().remove(&self.id);
     }
 }
 
@@ -620,6 +714,8 @@ pub struct MemoryReservation {
     client: ClientBudget,
     account: MemoryAccount,
     bytes: usize,
+    /// The part of `bytes` that has not been allocated yet.
+    promised_bytes: AtomicUsize,
     is_awaiting_client: AtomicBool,
     is_shared: bool,
 }
@@ -635,17 +731,28 @@ impl MemoryReservation {
         self.account
     }
 
-    /// Sets the size to the memory actually in use, even if that overdraws the account.
+    /// Sets the size to the memory that is actually allocated, whether or not it fits.
     pub fn resize(&mut self, bytes: usize) {
         let budget = self.client.budget();
         let account = self.account;
         let old_bytes = std::mem::replace(&mut self.bytes, bytes);
+        let promised_bytes = std::mem::take(self.promised_bytes.get_mut());
+        let allocated_bytes = old_bytes - promised_bytes;
+
+        if bytes > allocated_bytes {
+            budget.gauge.record_allocation(bytes - allocated_bytes);
+        } else {
+            budget.gauge.record_deallocation(allocated_bytes - bytes);
+        }
+        if promised_bytes > 0 {
+            budget.gauge.release_promise(promised_bytes);
+        }
+
         // When shrinking, the delta wraps around, so that `fetch_add` subtracts.
         let delta = bytes.wrapping_sub(old_bytes);
-
         self.client.usage(account).bytes.fetch_add(delta, Relaxed);
-        let old_used_bytes = budget.used_bytes[account as usize].fetch_add(delta, SeqCst);
-        if bytes < old_bytes && budget.is_contended(account, old_used_bytes) {
+        budget.used_bytes[account as usize].fetch_add(delta, SeqCst);
+        if bytes < old_bytes && budget.is_contended(account) {
             budget.grant_queued_reservations();
         }
     }
@@ -678,15 +785,21 @@ impl MemoryReservation {
             other.client.name()
         );
         self.bytes += std::mem::take(&mut other.bytes);
+        *self.promised_bytes.get_mut() += std::mem::take(other.promised_bytes.get_mut());
     }
 
     /// Sets whether the reservation is held until the client sends or reads more data. Only
-    /// such reservations can make a client count as stalled.
+    /// such reservations can make a client count as stalled. Their memory must be allocated.
     pub fn set_awaiting_client(&self, is_awaiting: bool) {
         let usage = self.client.usage(self.account);
         let was_awaiting = self.is_awaiting_client.swap(is_awaiting, Relaxed);
 
         if is_awaiting && !was_awaiting {
+            let gauge = &self.client.budget().gauge;
+            let promised_bytes = self.promised_bytes.swap(0, Relaxed);
+            gauge.record_allocation(promised_bytes);
+            gauge.release_promise(promised_bytes);
+
             let previous_count = usage.awaiting_client_count.fetch_add(1, Relaxed);
             if previous_count == 0 {
                 // The connection's task has to start its stall timer.

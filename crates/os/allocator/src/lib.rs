@@ -2,14 +2,13 @@
 //!
 //! By default, mimalloc purges memory that has been free for a second as part of a later
 //! allocation. In a measurement, purging a hundred megabytes delayed one request by 20 ms.
-//! [`start_purge_thread`] therefore disables that behavior and purges in the background instead:
-//! every second, or more often under a small memory limit.
+//! [`start_purge_thread`] therefore disables that behavior and purges in the background instead,
+//! once a second.
 //!
 //! This crate depends on no other Mainstay crate. Its only unsafe code declares three functions for
 //! which the `mimalloc` crate has no safe wrappers.
 
 use std::ffi::{c_int, c_long};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The allocator that binaries install with `#[global_allocator]`.
@@ -38,13 +37,11 @@ const PURGE_DELAY_DEFAULT_MS: c_long = 1_000;
 /// adds it to a timestamp, so it must not be too large.
 const PURGE_DELAY_MAX_MS: c_long = 1_200_000_000;
 /// How long the background thread sleeps between purges.
-static PURGE_INTERVAL_MS: AtomicU64 = AtomicU64::new(1_000);
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shortens the purge interval if the memory limit is below 4 GiB. In measurements, heavy load
-/// accumulated 70 MiB of freed memory per second.
-pub fn scale_purge_interval(memory_limit_bytes: u64) {
-    // The interval is one millisecond for every 4 MiB of the memory limit.
-    PURGE_INTERVAL_MS.store((memory_limit_bytes >> 22).clamp(50, 1_000), Ordering::Relaxed);
+/// Returns free memory to the operating system now.
+pub fn purge() {
+    ffi::mi_collect(true);
 }
 
 /// Starts the purge thread. Must be called before any other thread exists. If
@@ -67,8 +64,8 @@ pub fn start_purge_thread() -> std::io::Result<()> {
 
 fn purge_loop() {
     loop {
-        std::thread::sleep(Duration::from_millis(PURGE_INTERVAL_MS.load(Ordering::Relaxed)));
-        ffi::mi_collect(true);
+        std::thread::sleep(PURGE_INTERVAL);
+        purge();
     }
 }
 

@@ -28,7 +28,7 @@ pub use clock::OsClock;
 pub use descriptors::{count_open_descriptors, descriptor_limit, spawn_child};
 pub use disk::{OsDisk, OsFile, sync_directory, sync_directory_if_supported};
 pub use file_stamp::{FileReloader, FileStamp};
-pub use memory::memory_limit;
+pub use memory::{ProcessMemory, memory_limit};
 pub use owner::{create_private_directory, create_private_file, inherit_owner};
 pub use panics::{
     ContainedPanic, contain_panic, contain_panics_on_thread, contained_panic_count, exit_on_panic,

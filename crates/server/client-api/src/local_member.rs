@@ -121,7 +121,7 @@ pub struct LocalMember {
 impl LocalMember {
     /// Wraps a runtime handle, using simple tokens and strict reconfiguration checks.
     pub fn new(handle: MemberHandle) -> LocalMember {
-        let limits = Arc::clone(&handle.options().client_limits);
+        let limits = Arc::clone(handle.options().memory.client_limits());
         LocalMember {
             request_timeout: handle.request_timeout(),
             election_timeout: handle.options().election_timeout,

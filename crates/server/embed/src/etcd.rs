@@ -11,11 +11,11 @@ use mainstay_limits::memory::MemoryBudget;
 use mainstay_member_runtime::StopReason;
 use mainstay_types::DataDir;
 
+use crate::budget::create_budget;
 use crate::config::EtcdConfig;
 use crate::error::{NotReadyError, ShutdownError, StartError};
 use crate::lifecycle::{Lifecycle, LifecycleState, ShutdownRequest, StartupPhase};
 use crate::member::MemberControl;
-use crate::memory::create_budget;
 use crate::ports::{assign_ports, cluster_entries, has_port_zero};
 use crate::startup_log::BoundUrls;
 
@@ -46,7 +46,8 @@ impl Etcd {
     /// Fails if the member cannot start, in which case nothing is left running.
     pub fn start(config: EtcdConfig) -> Result<Etcd, StartError> {
         let EtcdConfig(config) = config;
-        let budget = create_budget(&config.system.limits);
+        // The allocator belongs to the host, so there is no way to purge it.
+        let budget = create_budget(&config.system.limits, || {});
         start_with_observer(*config, budget, |_| {})
     }
 

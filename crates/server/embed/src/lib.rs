@@ -23,6 +23,7 @@
 mod archive;
 mod audit;
 mod auto_tls;
+mod budget;
 mod config;
 mod error;
 mod etcd;
@@ -46,11 +47,11 @@ pub use mainstay_member_runtime::{BootError, StopReason};
 /// What Mainstay's own binaries need in addition to [`Etcd`]. These items may change at any time.
 pub mod binaries {
     pub use crate::auto_tls::{YEAR, find_or_generate_certificate};
+    pub use crate::budget::{create_budget, start_memory_thread};
     pub use crate::config::load_config;
     pub use crate::etcd::{shutdown_before_exit, start_with_observer};
     pub use crate::files::{PathResolver, StartupCheckError, check_files};
     pub use crate::lifecycle::StartupPhase;
-    pub use crate::memory::create_budget;
     pub use crate::options::rotation_settings;
     pub use crate::startup_log::log_notices;
 }

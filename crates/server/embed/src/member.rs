@@ -16,6 +16,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::archive::ArchiveService;
+use crate::budget::start_memory_thread;
 use crate::error::StartError;
 use crate::insight::InsightThread;
 use crate::lifecycle::{Lifecycle, PhaseObserver, ShutdownRequest, StartupPhase};
@@ -105,6 +106,7 @@ impl MemberControl {
     ) -> Result<StartedMember, StartError> {
         startup_log::log_config(&self.config);
         let budget = &self.budget;
+        start_memory_thread(Arc::clone(budget))?;
         let insight = insight::new(&self.config);
         let mut options = runtime_options(&self.config, budget, insight.events.clone());
         preflight::check_descriptor_limit()?;

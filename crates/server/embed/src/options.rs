@@ -40,7 +40,7 @@ fn saturating_usize(number: u64) -> usize {
 #[expect(clippy::too_many_lines, reason = "a flat mapping from flags to options")]
 pub(crate) fn runtime_options(
     config: &Config,
-    budget: &MemoryBudget,
+    budget: &Arc<MemoryBudget>,
     events: EventSink,
 ) -> RuntimeOptions {
     let peer_urls = url_strings(&config.initial_advertise_peer_urls);
@@ -116,7 +116,7 @@ pub(crate) fn runtime_options(
         initial_cluster: other_initial_members(config),
         no_fsync: config.system.no_fsync,
         limits: mainstay_member_runtime::ByteLimits::for_memory(budget.limit() as u64),
-        client_limits: Arc::clone(budget.client_limits()),
+        memory: Arc::clone(budget),
     }
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn peer_server_config(
         shards: 1,
         header_timeout: PEER_IDLE_TIMEOUT,
         // A separate budget ensures that peers never wait for memory that clients hold.
-        ..ServerConfig::new(Arc::new(budget.new_sibling(budget.limit())))
+        ..ServerConfig::new(budget.new_sibling())
     }
 }
 

@@ -148,7 +148,7 @@ impl AssembledMember {
             seed,
             hooks: Arc::clone(&hooks),
             limits: options.limits,
-            client_limits: Arc::clone(&options.client_limits),
+            client_limits: Arc::clone(options.memory.client_limits()),
         };
         let (watch, watch_loop, history_reader) = watch::new(watch_deps);
 
@@ -175,7 +175,7 @@ impl AssembledMember {
             published,
             tokens: options
                 .simple_token_ttl
-                .map(|ttl| SimpleTokens::new(ttl, Arc::clone(&options.client_limits))),
+                .map(|ttl| SimpleTokens::new(ttl, Arc::clone(options.memory.client_limits()))),
             backend,
             pending_proposals: PendingProposals::new(),
             admission: Admission::new(options.limits.proposals),

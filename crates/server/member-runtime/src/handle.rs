@@ -360,7 +360,7 @@ impl MemberHandle {
         // The queue needs its own limit, because it can outgrow the proposal window: callers that
         // give up while Raft is stalled release their permits, but their proposals stay queued.
         if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
-            self.options().client_limits.record_refusal(Limit::Memory, "");
+            self.options().memory.client_limits().record_refusal(Limit::Memory, "");
             self.shared.stats.proposals_failed.inc();
             return Err(RequestError::TooManyRequests);
         }
@@ -595,7 +595,7 @@ impl MemberHandle {
             self.shared.consensus.try_send_without_wakeup(command).map_err(to_request_error);
         // The queue fills up only if Raft stalls and commands of cancelled callers accumulate.
         if result == Err(RequestError::TooManyRequests) {
-            self.options().client_limits.record_refusal(Limit::Memory, "");
+            self.options().memory.client_limits().record_refusal(Limit::Memory, "");
         }
         result?;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_limits::ClientLimits;
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_membership::Member;
 use mainstay_types::{ClusterId, DataDir, MemberId, Version, limits};
 
@@ -123,8 +123,8 @@ pub struct RuntimeOptions {
     pub no_fsync: bool,
     /// Memory limits of the internal queues; see [`ByteLimits::for_memory`].
     pub limits: ByteLimits,
-    /// `--limits`, shared with the member's servers and its peer transport.
-    pub client_limits: Arc<ClientLimits>,
+    /// The member's memory budget, and through it the limits on its clients.
+    pub memory: Arc<MemoryBudget>,
 }
 
 /// Limits of the queues between a client and the database file, in bytes. `mainstay_types::limits`
@@ -344,7 +344,7 @@ impl Default for RuntimeOptions {
             initial_cluster: Vec::new(),
             no_fsync: false,
             limits: ByteLimits::default(),
-            client_limits: ClientLimits::for_tests(),
+            memory: MemoryBudget::for_tests(),
         }
     }
 }

@@ -166,11 +166,7 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReade
     let revision = history.revision();
     let compact_revision = history.compact_revision();
     let internal_budget_bytes = hooks.tune(Tunable::WatchResponseBytes, 1 << 30) as usize;
-    let internal_budget = MemoryBudget::with_shared_bytes(
-        client_limits,
-        internal_budget_bytes,
-        internal_budget_bytes,
-    );
+    let internal_budget = MemoryBudget::with_limit(client_limits, internal_budget_bytes);
     let client_budget = ClientBudget::new(&Arc::new(internal_budget), "");
     let internal_client = WatchClient { name: None, memory: client_budget, needs_copies: false };
     let small_response_bytes =

@@ -300,11 +300,13 @@ impl InspectedCluster {
     pub fn memory_report(&self) -> DiagnosticReport {
         const COLUMNS: &[&str] = &[
             "member",
+            "used",
             "budget",
             "index",
             "connections",
             "calls",
             "untrusted",
+            "incoming",
             "requests",
             "responses",
             "replication",
@@ -312,14 +314,18 @@ impl InspectedCluster {
         ];
         let build_row = |member: &InspectedMember| {
             let metrics = &member.metrics;
+            // Older members do not measure their memory.
+            let used = metrics
+                .get("mainstay_memory_used_bytes")
+                .map_or("-".into(), |bytes| ReportCell::Bytes(bytes as u64));
             let budget = ReportCell::Bytes(metrics.get("mainstay_memory_budget_bytes")? as u64);
             // Each column between `budget` and `waiting` is named after its memory account.
-            let accounts = COLUMNS[2..COLUMNS.len() - 1]
+            let accounts = COLUMNS[3..COLUMNS.len() - 1]
                 .iter()
                 .map(|account| ReportCell::Bytes(member.memory_account_bytes(account)));
             let waiting_calls = ReportCell::Count(metrics.get("mainstay_memory_waiting")? as u64);
             Some(
-                [member.name.as_str().into(), budget]
+                [member.name.as_str().into(), used, budget]
                     .into_iter()
                     .chain(accounts)
                     .chain([waiting_calls])

@@ -124,7 +124,9 @@ async fn serve_until_signal(args: &GrpcProxyArgs) -> anyhow::Result<i32> {
 
     let settings = build_proxy_settings(args, tls_settings.as_ref()).await?;
     let endpoints_json = json_strings(&settings.endpoints);
-    let proxy = GrpcProxy::start(settings, crate::memory::create_budget(&limits))?;
+    let budget = crate::memory::create_budget(&limits);
+    mainstay_embed::binaries::start_memory_thread(budget.clone())?;
+    let proxy = GrpcProxy::start(settings, budget)?;
 
     let keepalive = Http2Keepalive {
         interval: Some(args.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),

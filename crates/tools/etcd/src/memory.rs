@@ -7,11 +7,9 @@ use anyhow::{anyhow, bail};
 use mainstay_limits::LimitOverrides;
 use mainstay_limits::memory::MemoryBudget;
 
-/// Creates the memory budget of the member or proxy, and adapts the allocator to it.
+/// Creates the memory budget of the member or proxy.
 pub(crate) fn create_budget(overrides: &LimitOverrides) -> Arc<MemoryBudget> {
-    let budget = mainstay_embed::binaries::create_budget(overrides);
-    mainstay_allocator::scale_purge_interval(budget.limit() as u64);
-    budget
+    mainstay_embed::binaries::create_budget(overrides, mainstay_allocator::purge)
 }
 
 /// Disables transparent huge pages, which the allocator requests wherever the system allows them.

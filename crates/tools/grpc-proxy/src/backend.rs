@@ -17,7 +17,7 @@ use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_client::{ClientOptions, ConnectError, Dialer};
 use mainstay_connections::{
-    AdmissionControl, ConnectionAdmission, MessageReservation, stream_window,
+    AdmissionControl, ConnectionAdmission, MessageReservation, STREAM_WINDOW_BYTES,
 };
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, MessageEncoding, Status};
@@ -170,16 +170,11 @@ impl BackendCluster {
             });
         }
 
-        let stream_window_bytes = stream_window(self.admission.client().budget());
         for member in &members {
             let mut task = member.task.borrow_mut();
             if task.is_none() {
-                let connection_loop = keep_connected(
-                    Rc::clone(member),
-                    self.options.clone(),
-                    self.keepalive_pings,
-                    stream_window_bytes,
-                );
+                let connection_loop =
+                    keep_connected(Rc::clone(member), self.options.clone(), self.keepalive_pings);
                 *task = Some(spawn_local(connection_loop).abort_handle());
             }
         }
@@ -442,31 +437,29 @@ async fn keep_connected(
     member: Rc<BackendMember>,
     options: ClientOptions,
     keepalive_pings: Option<bool>,
-    stream_window_bytes: u32,
 ) {
     let mut redial_delay = REDIAL_DELAY_MIN;
     loop {
         let started_at = Instant::now();
         let mut was_connection_stable = false;
-        let error =
-            match connect(&member.dialer, &options, keepalive_pings, stream_window_bytes).await {
-                Ok((sender, connection)) => {
-                    member.set_state(ConnectionState::Connected(sender));
-                    let result = connection.await;
-                    was_connection_stable = started_at.elapsed() > REDIAL_DELAY_MAX;
-                    let error = result
-                        .err()
-                        .map_or("the connection was closed".to_owned(), |error| error.to_string());
-                    let endpoint = &member.endpoint;
-                    tracing::warn!(endpoint, error, "lost the connection to a member");
-                    error
-                }
-                Err(error) => {
-                    let error = error.to_string();
-                    tracing::debug!(endpoint = member.endpoint, error, "a member does not respond");
-                    error
-                }
-            };
+        let error = match connect(&member.dialer, &options, keepalive_pings).await {
+            Ok((sender, connection)) => {
+                member.set_state(ConnectionState::Connected(sender));
+                let result = connection.await;
+                was_connection_stable = started_at.elapsed() > REDIAL_DELAY_MAX;
+                let error = result
+                    .err()
+                    .map_or("the connection was closed".to_owned(), |error| error.to_string());
+                let endpoint = &member.endpoint;
+                tracing::warn!(endpoint, error, "lost the connection to a member");
+                error
+            }
+            Err(error) => {
+                let error = error.to_string();
+                tracing::debug!(endpoint = member.endpoint, error, "a member does not respond");
+                error
+            }
+        };
 
         // Redial immediately if the connection had been working for a while.
         if was_connection_stable {
@@ -503,7 +496,6 @@ async fn connect(
     dialer: &Dialer,
     options: &ClientOptions,
     keepalive_pings: Option<bool>,
-    stream_window_bytes: u32,
 ) -> Result<(SendRequest<ProxyBody>, ConnectionFuture), DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
     let connect_and_probe = async {
@@ -514,7 +506,7 @@ async fn connect(
             // Clients that cancel calls must not end the connection for others.
             .max_local_error_reset_streams(None)
             .max_concurrent_reset_streams(RESET_CALLS_MAX / 2)
-            .initial_stream_window_size(stream_window_bytes)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .keep_alive_interval(keepalive_pings.map(|_| options.keepalive_time))
             .keep_alive_timeout(options.keepalive_timeout)

@@ -13,8 +13,9 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
-    AdmissionControl, ConnectionAdmission, DetectedProtocol, Http1Connection, Http2Keepalive,
-    OpenRequest, RewindStream, TrackedResponse, configure_http2_limits, drain_body, serve_http1,
+    AdmissionControl, ConnectionAdmission, DetectedProtocol, FloodGuard, Http1Connection,
+    Http2Keepalive, OpenRequest, PollStartSignal, RewindStream, TrackedResponse,
+    configure_http2_limits, drain_body, limit_unsent_data, serve_http1,
 };
 use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
 use mainstay_limits::Limit;
@@ -74,7 +75,7 @@ impl GrpcProxy {
             // A metrics listener has its own memory and file descriptors, so that health probes
             // still work when clients have used up their limits.
             let admission_control = if listener.metrics_only {
-                let budget = Arc::new(self.budget.new_sibling(self.budget.limit() / 4));
+                let budget = self.budget.new_sibling();
                 new_admission_control(budget, RESERVED_FDS as usize / 2)
             } else {
                 Arc::clone(&client_admission_control)
@@ -170,6 +171,7 @@ async fn handshake_and_serve(
     let remote = admission.remote();
     let limits = admission.client().limits();
     set_tcp_options(&socket, TCP_KEEPALIVE);
+    limit_unsent_data(&socket);
     let metrics_only = listener.metrics_only;
     let Some(tls) = &listener.tls else {
         return serve_connection(proxy, metrics_only, settings, socket, admission).await;
@@ -242,12 +244,21 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
                 .timer(TokioTimer::new())
                 .keep_alive_interval(settings.keepalive.interval)
                 .keep_alive_timeout(settings.keepalive.timeout);
-            builder.serve_connection(TokioIo::new(io), service).await
+
+            let poll_start = PollStartSignal::default();
+            let io = FloodGuard::http2(io, Rc::clone(admission), poll_start.clone(), None);
+            let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+            poll_fn(|cx| {
+                poll_start.begin();
+                connection.as_mut().poll(cx)
+            })
+            .await
         }
         DetectedProtocol::Http1 | DetectedProtocol::Tls => {
             let drive_connection = async |mut connection: Pin<&mut Http1Connection<_, _>>| {
                 poll_fn(|cx| connection.poll_without_shutdown(cx)).await
             };
+            let io = FloodGuard::http1(io, Rc::clone(admission));
             let (result, mut io, _) =
                 serve_http1(io, service, limits, header_timeout, true, drive_connection).await;
             // The client may have closed the connection already.

@@ -15,10 +15,10 @@ use mainstay_grpc::Status;
 use mainstay_limits::memory::{MemoryAccount, MemoryReservation};
 use mainstay_types::limits::{CALL_BYTES, SMALL_MESSAGE_BYTES_MAX, UNTRUSTED_HEADERS_FACTOR};
 
-use super::ConnectionAdmission;
+use super::{ConnectionAdmission, STREAM_WINDOW_BYTES};
 use crate::messages::reject_excess_call;
 
-/// Number of calls covered by the memory reserved for each connection. These are never rejected.
+/// Number of calls on each connection that are never rejected.
 const GUARANTEED_CALLS: usize = 4;
 
 /// A guard for a request in progress. The connection becomes idle when the last one is dropped.
@@ -69,6 +69,8 @@ impl Drop for OpenRequest {
     fn drop(&mut self) {
         let open_count = self.admission.open_requests.get() - 1;
         self.admission.open_requests.set(open_count);
+        let max_buffered_bytes = open_count * STREAM_WINDOW_BYTES as usize;
+        self.admission.incoming.borrow_mut().cap_buffered_bytes(max_buffered_bytes);
         if open_count == 0 {
             self.admission.mark_idle();
         }

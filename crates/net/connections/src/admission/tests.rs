@@ -11,17 +11,15 @@ use super::*;
 use crate::MessageReservation;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The memory guaranteed to each account.
-const ACCOUNT_SHARE_BYTES: usize = 2 << 20;
-/// One message of this size fills the untrusted account, and two fill the requests account.
+const MEMORY_LIMIT_BYTES: usize = 16 << 20;
+/// The memory for all clients without credentials.
+const UNTRUSTED_BYTES: usize = MEMORY_LIMIT_BYTES / 8;
 const LARGE_MESSAGE_BYTES: usize = 700 << 10;
+const FRAME_BYTES: usize = 16 << 10;
 
 fn new_connections<const N: usize>() -> [Rc<ConnectionAdmission>; N] {
-    let budget = Arc::new(MemoryBudget::with_shared_bytes(
-        mainstay_limits::ClientLimits::for_tests(),
-        16 * ACCOUNT_SHARE_BYTES,
-        8 * ACCOUNT_SHARE_BYTES,
-    ));
+    let limits = mainstay_limits::ClientLimits::for_tests();
+    let budget = Arc::new(MemoryBudget::with_limit(limits, MEMORY_LIMIT_BYTES));
     let control = Arc::new(AdmissionControl::new(budget, N, STALL_TIMEOUT));
     std::array::from_fn(|_| Rc::new(ConnectionAdmission::new(&control, "")))
 }
@@ -34,6 +32,39 @@ fn try_reserve_large_message(message: &mut MessageReservation) -> bool {
     message.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context()) == Poll::Ready(Ok(()))
 }
 
+/// Leaves room for one large message from a client without credentials.
+fn occupy_half_of_untrusted_memory(connection: &ConnectionAdmission) -> MemoryReservation {
+    let other_client = ClientBudget::new(connection.client.budget(), "");
+    other_client.force_reserve(MemoryAccount::Untrusted, UNTRUSTED_BYTES / 2)
+}
+
+/// Returns trusted connections, and a reservation that uses all free memory.
+fn connections_under_pressure<const N: usize>() -> ([Rc<ConnectionAdmission>; N], MemoryReservation)
+{
+    let connections = new_connections();
+    for connection in &connections {
+        connection.mark_trusted();
+    }
+    let budget = connections[0].client.budget();
+    let index =
+        ClientBudget::new(budget, "").force_reserve(MemoryAccount::Index, budget.free_bytes());
+    (connections, index)
+}
+
+fn is_readable(connection: &ConnectionAdmission) -> bool {
+    connection.poll_read_capacity(&mut noop_context()).is_ready()
+}
+
+/// Receives up to `frame_count` frames of a message, for as long as the connection is readable.
+fn receive_frames(connection: &Rc<ConnectionAdmission>, frame_count: usize) -> MessageReservation {
+    let mut message = MessageReservation::new(connection);
+    for _ in (0..frame_count).take_while(|_| is_readable(connection)) {
+        connection.record_request_data(FRAME_BYTES, true);
+        message.record_received_bytes(FRAME_BYTES);
+    }
+    message
+}
+
 fn open_request(admission: &Rc<ConnectionAdmission>) -> Option<Rc<OpenRequest>> {
     let request = http::Request::builder().version(http::Version::HTTP_2).body(()).unwrap();
     OpenRequest::begin(admission, &request).ok()
@@ -41,7 +72,7 @@ fn open_request(admission: &Rc<ConnectionAdmission>) -> Option<Rc<OpenRequest>> 
 
 /// Runs the connection for ten stall timeouts on tokio's paused clock, calling `on_tick`
 /// periodically. Returns whether the connection was closed.
-async fn is_closed_as_stalled(admission: &ConnectionAdmission, on_tick: impl Fn()) -> bool {
+async fn is_closed_as_stalled(admission: &ConnectionAdmission, mut on_tick: impl FnMut()) -> bool {
     let work = pin!(async {
         let mut interval = tokio::time::interval(STALL_TIMEOUT / 20);
         for _ in 0..200 {
@@ -55,7 +86,7 @@ async fn is_closed_as_stalled(admission: &ConnectionAdmission, on_tick: impl Fn(
 #[test]
 fn login_request_is_read_during_unauthenticated_flood() {
     let [flooding_connection, login_connection] = new_connections();
-    flooding_connection.charge_buffered_bytes(ACCOUNT_SHARE_BYTES);
+    flooding_connection.charge_buffered_bytes(2 * UNTRUSTED_BYTES);
     assert!(flooding_connection.poll_read_capacity(&mut noop_context()).is_pending());
 
     login_connection.charge_buffered_bytes(UNTRUSTED_GUARANTEED_BYTES);
@@ -63,30 +94,6 @@ fn login_request_is_read_during_unauthenticated_flood() {
 
     flooding_connection.mark_trusted();
     assert_eq!(flooding_connection.client.budget().used_bytes(MemoryAccount::Untrusted), 0);
-}
-
-#[test]
-fn waiting_message_keeps_its_account_when_auth_is_enabled() {
-    let [connection, other_connection] = new_connections();
-    let other_requests =
-        other_connection.client.force_reserve(MemoryAccount::Requests, 8 * ACCOUNT_SHARE_BYTES);
-
-    // The message is too large for the untrusted account, so it waits in the requests account.
-    connection.set_auth_disabled(true);
-    let mut message = MessageReservation::new(&connection);
-    assert!(message.poll_reserve(ACCOUNT_SHARE_BYTES, &mut noop_context()).is_pending());
-
-    connection.set_auth_disabled(false);
-    connection.charge_buffered_bytes(UNTRUSTED_GUARANTEED_BYTES + 1);
-    assert!(connection.poll_read_capacity(&mut noop_context()).is_ready());
-    drop(other_requests);
-    assert_eq!(message.poll_reserve(ACCOUNT_SHARE_BYTES, &mut noop_context()), Poll::Ready(Ok(())));
-
-    drop(message);
-    connection.mark_idle();
-    for account in MemoryAccount::ALL {
-        assert_eq!(connection.client.budget().used_bytes(account), 0, "{account:?}");
-    }
 }
 
 #[test]
@@ -100,7 +107,7 @@ fn calls_count_against_memory_budget_after_connection_was_idle() {
 #[test]
 fn response_counts_against_memory_budget_until_its_data_is_dropped() {
     let [connection] = new_connections();
-    let mut body = TrackedResponse::new("x".repeat(ACCOUNT_SHARE_BYTES), open_request(&connection));
+    let mut body = TrackedResponse::new("x".repeat(2 * UNTRUSTED_BYTES), open_request(&connection));
     let data = Pin::new(&mut body).poll_frame(&mut noop_context());
     drop(body);
     assert!(connection.poll_read_capacity(&mut noop_context()).is_pending());
@@ -121,28 +128,56 @@ fn client_with_many_open_calls_does_not_lock_out_other_clients() {
 }
 
 #[test]
-fn message_memory_stays_reserved_while_its_bytes_are_referenced() {
+fn one_connection_may_fill_free_memory_with_requests() {
     let [connection] = new_connections();
     connection.mark_trusted();
-    let mut first_message = MessageReservation::new(&connection);
-    let mut second_message = MessageReservation::new(&connection);
-    let mut third_message = MessageReservation::new(&connection);
-    assert!(try_reserve_large_message(&mut first_message));
-    assert!(try_reserve_large_message(&mut second_message));
-    assert!(!try_reserve_large_message(&mut third_message));
+    let _message = receive_frames(&connection, MEMORY_LIMIT_BYTES / 4 * 3 / FRAME_BYTES);
+    assert!(is_readable(&connection) && !connection.incoming.borrow().is_taking_turns());
+}
 
-    let slice = first_message.finish(Bytes::from(vec![0; LARGE_MESSAGE_BYTES])).slice(..1);
-    assert!(!try_reserve_large_message(&mut third_message));
-    assert!(connection.client.reserved_bytes(MemoryAccount::Calls) > 0);
+#[test]
+fn connections_take_turns_to_complete_requests_under_pressure() {
+    let ([first, second, light], _index) = connections_under_pressure();
+    let mut first_message = receive_frames(&first, 10);
+    let _second_message = receive_frames(&second, 10);
+    let _light_message = receive_frames(&light, 1);
+    assert!(is_readable(&first) && !is_readable(&second) && is_readable(&light));
+
+    let slice = first_message.finish(Bytes::from(vec![0; 10 * FRAME_BYTES])).slice(..1);
+    assert!(!is_readable(&second), "the member is still working on the request");
 
     drop(slice);
-    assert!(try_reserve_large_message(&mut third_message));
-    assert_eq!(connection.client.reserved_bytes(MemoryAccount::Calls), 0);
+    assert!(is_readable(&second));
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_sender_loses_its_turn_but_paused_connection_is_not_stalled() {
+    let ([frozen, paused, last], _index) = connections_under_pressure();
+    let _messages = [&frozen, &paused, &last].map(|connection| receive_frames(connection, 10));
+
+    assert!(!is_closed_as_stalled(&paused, || ()).await);
+    assert!(is_readable(&frozen) && !is_readable(&paused));
+    assert!(is_closed_as_stalled(&frozen, || ()).await);
+    assert!(is_readable(&paused));
+}
+
+#[test]
+fn data_that_no_call_reads_counts_until_connection_is_idle() {
+    let [connection] = new_connections();
+    connection.mark_trusted();
+    let request = open_request(&connection);
+    connection.record_request_data(FRAME_BYTES, true);
+    assert!(is_readable(&connection));
+    assert_eq!(connection.client.reserved_bytes(MemoryAccount::Incoming), FRAME_BYTES);
+
+    drop(request);
+    assert_eq!(connection.client.reserved_bytes(MemoryAccount::Incoming), 0);
 }
 
 #[test]
 fn unauthenticated_message_is_read_once_its_memory_is_reserved() {
     let [sending_connection, waiting_connection] = new_connections();
+    let _others = occupy_half_of_untrusted_memory(&sending_connection);
     let [mut first_message, mut second_message] =
         [&sending_connection, &waiting_connection].map(MessageReservation::new);
     assert!(try_reserve_large_message(&mut first_message));
@@ -164,6 +199,7 @@ fn unauthenticated_message_is_read_once_its_memory_is_reserved() {
 #[tokio::test(start_paused = true)]
 async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
     let [sending_connection, waiting_connection] = new_connections();
+    let _others = occupy_half_of_untrusted_memory(&sending_connection);
     sending_connection.set_auth_disabled(true);
     waiting_connection.set_auth_disabled(true);
     let mut reserved_message = MessageReservation::new(&sending_connection);
@@ -177,6 +213,7 @@ async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
 
     reserved_message.record_received_bytes(CLIENT_PROGRESS_BYTES_MIN);
     assert!(!try_reserve_large_message(&mut waiting_message));
+    assert!(!is_readable(&waiting_connection));
     let receive_slowly = || reserved_message.record_received_bytes(1 << 10);
     assert!(
         !is_closed_as_stalled(&sending_connection, receive_slowly).await,
@@ -195,7 +232,7 @@ async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
 #[tokio::test(start_paused = true)]
 async fn unauthenticated_connection_over_memory_budget_is_paused_then_closed() {
     let [flooding_connection] = new_connections();
-    flooding_connection.charge_buffered_bytes(ACCOUNT_SHARE_BYTES);
+    flooding_connection.charge_buffered_bytes(2 * UNTRUSTED_BYTES);
     assert!(flooding_connection.poll_read_capacity(&mut noop_context()).is_pending());
     assert!(is_closed_as_stalled(&flooding_connection, || ()).await);
 }
@@ -205,7 +242,7 @@ fn large_first_request_is_accepted_when_auth_is_disabled() {
     let [connection] = new_connections();
     connection.set_auth_disabled(true);
     assert_eq!(
-        MessageReservation::new(&connection).poll_reserve(ACCOUNT_SHARE_BYTES, &mut noop_context()),
+        MessageReservation::new(&connection).poll_reserve(2 * UNTRUSTED_BYTES, &mut noop_context()),
         Poll::Ready(Ok(()))
     );
 }
@@ -225,13 +262,13 @@ fn large_message_unthrottles_connection_when_auth_is_disabled() {
 fn connection_exempt_from_memory_accounting_is_not_throttled() {
     let [peer] = new_connections();
     peer.set_exempt_from_accounting(true);
-    peer.charge_buffered_bytes(100 * ACCOUNT_SHARE_BYTES);
+    peer.charge_buffered_bytes(100 * UNTRUSTED_BYTES);
     assert!(
         peer.poll_read_capacity(&mut noop_context()).is_ready(),
         "a snapshot may have any size"
     );
 
     peer.set_exempt_from_accounting(false);
-    peer.charge_buffered_bytes(ACCOUNT_SHARE_BYTES);
+    peer.charge_buffered_bytes(2 * UNTRUSTED_BYTES);
     assert!(peer.poll_read_capacity(&mut noop_context()).is_pending());
 }

@@ -28,7 +28,7 @@ fn unauthenticated_headers_count_against_memory_at_decompressed_size() {
 
     let headers_frame = encode_frame(HEADERS, 4, 2_000);
     let bytes_per_frame = mainstay_types::limits::UNTRUSTED_HEADERS_FACTOR * 2_000;
-    let max_frames = (64 << 20) / bytes_per_frame;
+    let max_frames = admission.client().budget().max_untrusted_bytes() / bytes_per_frame;
     let is_readable = || {
         admission.poll_read_capacity(&mut Context::from_waker(std::task::Waker::noop())).is_ready()
     };

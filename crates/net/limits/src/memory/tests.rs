@@ -1,15 +1,42 @@
-//! Tests for account shares, queue order and stall detection.
+//! Tests for pressure, queue order and stall detection.
 
-use super::MemoryAccount::{Calls, Index, Requests, Responses};
+use super::MemoryAccount::{Calls, Connections, Index, Requests, Responses};
 use super::*;
 
 const MIB: usize = 1 << 20;
 
-/// Creates clients of a budget that guarantees 8 MiB per account. Large responses may use 30 MiB.
+/// Creates clients of a budget in which pressure begins at 30 MiB.
 fn new_clients<const N: usize>() -> [ClientBudget; N] {
-    let budget =
-        Arc::new(MemoryBudget::with_shared_bytes(ClientLimits::for_tests(), 128 * MIB, 64 * MIB));
+    let limit = (30 * MIB).div_ceil(Level::Pressure as usize) * 32;
+    let budget = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), limit));
     std::array::from_fn(|index| ClientBudget::new(&budget, &index.to_string()))
+}
+
+#[derive(Debug)]
+struct TestMeter {
+    used_mib: AtomicUsize,
+    limit_mib: AtomicUsize,
+}
+
+impl MemoryMeter for Arc<TestMeter> {
+    fn used_bytes(&self) -> usize {
+        self.used_mib.load(SeqCst) * MIB
+    }
+
+    fn refresh(&self) -> usize {
+        self.limit_mib.load(SeqCst) * MIB
+    }
+}
+
+/// Creates connections of a member with 256 MiB, whose levels are at 208, 224 and 232 MiB.
+fn metered_clients<const N: usize>(used_mib: usize) -> (Arc<TestMeter>, [ClientBudget; N]) {
+    let meter = Arc::new(TestMeter { used_mib: used_mib.into(), limit_mib: 256.into() });
+    let budget = Arc::new(MemoryBudget::new(ClientLimits::for_tests(), Box::new(meter.clone())));
+    let clients = std::array::from_fn(|_| ClientBudget::new(&budget, ""));
+    for client in &clients {
+        client.set_waker(Waker::noop());
+    }
+    (meter, clients)
 }
 
 fn poll_once(waiter: &mut PendingReservation) -> Option<GrantResult> {
@@ -28,20 +55,84 @@ fn fill_account(
 }
 
 #[test]
-fn memory_account_cannot_borrow_memory_guaranteed_to_other_accounts() {
-    let [client, other_client] = new_clients();
-    let responses = fill_account(&client, Responses, MIB);
-    assert_eq!(responses.len(), 30);
+fn any_account_may_use_all_free_memory() {
+    let [client, _] = new_clients();
+    for account in [Connections, Calls, Requests, Responses] {
+        let _reservations = fill_account(&client, account, MIB);
+        assert_eq!(client.budget().largest_consumer(account), Some(("0".to_owned(), 30 * MIB)));
+    }
+}
 
-    let calls = fill_account(&client, Calls, MIB);
-    assert_eq!(calls.len(), 13);
-    assert_eq!(fill_account(&other_client, Requests, MIB).len(), 6);
-    assert_eq!(client.budget().largest_consumer(Responses), Some(("0".to_owned(), 30 * MIB)));
+#[test]
+fn measurement_overrules_estimates_without_waiting_for_tick() {
+    let (meter, [client]) = metered_clients(50);
+    let _overestimate = client.force_reserve(Calls, 1_000 * MIB);
+    assert_eq!(client.budget().free_bytes(), 158 * MIB);
 
-    drop(responses);
-    drop(calls);
-    let _index_memory = other_client.force_reserve(Index, 32 * MIB);
-    assert_eq!(fill_account(&client, Responses, MIB).len(), 15);
+    meter.used_mib.store(210, SeqCst);
+    assert_eq!(fill_account(&client, Calls, MIB).len(), 5);
+}
+
+#[test]
+fn promise_counts_until_its_memory_is_measured() {
+    let (meter, [client]) = metered_clients(50);
+    let mut response = client.try_reserve(Responses, 100 * MIB).unwrap();
+    client.budget().tick();
+    assert_eq!(client.budget().free_bytes(), 58 * MIB);
+
+    meter.used_mib.store(90, SeqCst);
+    response.resize(40 * MIB);
+    assert_eq!(client.budget().free_bytes(), 118 * MIB);
+}
+
+#[test]
+fn raised_limit_ends_waiting_in_all_sibling_budgets() {
+    let (meter, [client]) = metered_clients(210);
+    let peer = ClientBudget::new(&client.budget().new_sibling(), "");
+    let mut waiters = [&client, &peer].map(|client| client.reserve(Responses, 10 * MIB));
+    assert!(waiters.iter_mut().all(|waiter| poll_once(waiter).is_none()));
+
+    meter.limit_mib.store(512, SeqCst);
+    client.budget().tick();
+    assert!(waiters.iter_mut().all(|waiter| poll_once(waiter).unwrap().is_ok()));
+    assert_eq!(client.limits().get_usize(Limit::Memory), 512 * MIB);
+}
+
+#[test]
+fn reservation_is_refused_only_if_memory_stays_short() {
+    let (_meter, [client]) = metered_clients(200);
+    let mut waiter = client.reserve(Responses, 10 * MIB);
+    for _ in 0..=TICKS_BEFORE_REFUSAL {
+        assert!(poll_once(&mut waiter).is_none());
+        client.budget().tick();
+    }
+    assert!(poll_once(&mut waiter).unwrap().is_err());
+}
+
+#[test]
+fn critical_memory_closes_only_largest_connection() {
+    let (meter, clients) = metered_clients(232);
+    let [small, large, medium] = &clients;
+    let _memory = [(small, 1), (large, 90), (medium, 50)]
+        .map(|(client, mib)| client.force_reserve(Requests, mib * MIB));
+
+    for (used_mib, is_large_closed) in [(232, false), (240, true), (240, true)] {
+        meter.used_mib.store(used_mib, SeqCst);
+        small.budget().tick();
+        assert_eq!(
+            clients.each_ref().map(ClientBudget::is_closed),
+            [false, is_large_closed, false]
+        );
+    }
+}
+
+#[test]
+fn clients_keep_guaranteed_memory_when_member_data_fills_the_limit() {
+    let (_meter, [client]) = metered_clients(250);
+    let reservations = [Connections, Calls, Requests, Responses]
+        .map(|account| client.try_reserve(account, 2 * MIB));
+    client.budget().tick();
+    assert!(reservations.iter().all(Option::is_some) && !client.is_closed());
 }
 
 #[test]
@@ -65,7 +156,10 @@ fn small_memory_reservations_bypass_wait_queue() {
     let mut waiter = heavy_client.reserve(Responses, MIB);
 
     let small_reservations = fill_account(&heavy_client, Responses, SMALL_RESERVATION_BYTES_MAX);
-    assert_eq!(small_reservations.len() * SMALL_RESERVATION_BYTES_MAX, 5 * MIB);
+    assert_eq!(
+        small_reservations.len(),
+        heavy_client.budget().limit() / 16 / SMALL_RESERVATION_BYTES_MAX
+    );
     assert!(light_client.try_reserve(Responses, 200 << 10).is_some());
     assert!(light_client.try_reserve(Responses, MIB).is_none());
     assert!(poll_once(&mut waiter).is_none());
@@ -103,7 +197,7 @@ fn canceled_memory_reservation_unblocks_wait_queue() {
     assert_eq!(client.reserved_bytes(Responses), 20 * MIB);
 }
 
-/// The reservation fails immediately, or while it is queued if its account shrinks.
+/// The reservation fails immediately, or while it is queued if the index grows.
 #[test]
 fn memory_reservation_larger_than_budget_fails() {
     let [client] = new_clients();
@@ -168,9 +262,9 @@ fn concurrent_memory_reservations_never_exceed_capacity() {
 }
 
 #[test]
-fn sibling_budget_shares_refusal_counters_but_not_memory() {
+fn sibling_budget_shares_refusal_counters_but_not_accounts() {
     let budget = MemoryBudget::for_tests();
-    let client = ClientBudget::new(&Arc::new(budget.new_sibling(64 * MIB)), "");
+    let client = ClientBudget::new(&budget.new_sibling(), "");
 
     let _reservation = client.force_reserve(MemoryAccount::Calls, MIB);
     client.close(Limit::StallSeconds);

@@ -245,7 +245,12 @@ impl WebSocket {
             self.flush().await?;
             match frames::decode(&mut self.protocol) {
                 DecodeOutcome::Message(message) => return Ok(self.reservation.finish(message)),
-                DecodeOutcome::Control => continue,
+                DecodeOutcome::Control => {
+                    if self.protocol.get_ref().partial_message_len == 0 {
+                        self.reservation.release();
+                    }
+                    continue;
+                }
                 DecodeOutcome::Closed => return self.flush().await.and(Err(SessionEnd::Closed)),
                 DecodeOutcome::Refused(code) => return Err(SessionEnd::Aborted(code)),
                 DecodeOutcome::Incomplete => {}

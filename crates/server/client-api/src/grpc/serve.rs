@@ -298,7 +298,7 @@ impl RequestMessages for SingleMessage {
 }
 
 /// A request stream that updates the metrics for each message that the handler receives.
-struct CountedMessages<B: http_body::Body> {
+struct CountedMessages<B: http_body::Body<Data = Bytes> + Unpin> {
     messages: GrpcMessageReader<B>,
     counters: Rc<GrpcCounters>,
     method: &'static Method,

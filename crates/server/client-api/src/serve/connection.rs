@@ -25,7 +25,7 @@ use mainstay_connections::{
     AcceptedConnection, AuthorityFilter, ClientStream, CoalescedWrites, ConnectionAdmission,
     DetectedProtocol, FloodGuard, InFlightCount, ListenerKind, OpenRequest, PingGoAway, PingPolicy,
     PollStartSignal, RequestBody, ShutdownSignal, TrackedResponse, UnreadBody,
-    configure_http2_limits, is_raft_path, serve_http1, stream_window,
+    configure_http2_limits, is_raft_path, serve_http1,
 };
 use mainstay_env_os::threads;
 use mainstay_limits::memory::MemoryBudget;
@@ -113,7 +113,6 @@ async fn run_http2(context: Rc<ConnectionContext>, io: ClientStream) -> hyper::R
     let shutdown = context.shard.shutdown.clone();
     let memory_budget = context.admission.client().budget();
     let builder = http2_builder(&context.shard, memory_budget);
-    let stream_window_bytes = stream_window(memory_budget);
     let goaway = PingGoAway::default();
 
     // Upstream limits pings only on connections that grpc-go serves directly. TLS connections that
@@ -134,7 +133,7 @@ async fn run_http2(context: Rc<ConnectionContext>, io: ClientStream) -> hyper::R
     let service =
         service_fn(move |request| Box::pin(handle_http2_request(Rc::clone(&context), request)));
     let filtered_io = AuthorityFilter::new(guarded_io, admission.client().limits());
-    let mut coalesced_io = CoalescedWrites::new(filtered_io, stream_window_bytes);
+    let mut coalesced_io = CoalescedWrites::new(filtered_io);
     let io = TokioIo::new(coalesced_io.clone());
     let result = {
         let connection = pin!(builder.serve_connection(io, service));
@@ -182,7 +181,7 @@ async fn run_http1(context: Rc<ConnectionContext>, io: ClientStream) -> hyper::R
     let service = service_fn(move |request| {
         Box::pin(handle_http_request(Rc::clone(&context), Some(upgrade_slot.clone()), request))
     });
-    let coalesced_io = CoalescedWrites::new(guarded_io, stream_window(admission.client().budget()));
+    let coalesced_io = CoalescedWrites::new(guarded_io);
     let connection_future = serve_http1(
         coalesced_io.clone(),
         service,
@@ -498,7 +497,7 @@ mod tests {
         let body = "x".repeat(10_000);
 
         let server_future = async {
-            let coalesced_io = CoalescedWrites::new(io, u32::MAX);
+            let coalesced_io = CoalescedWrites::new(io);
             let respond = |_| std::future::ready(Ok::<_, io::Error>(Response::new(body.clone())));
             let io = hyper_util::rt::TokioIo::new(coalesced_io.clone());
             let connection = pin!(http1::Builder::new().serve_connection(io, service_fn(respond)));

@@ -387,7 +387,7 @@ impl ApiServer {
             ),
             // A separate budget keeps health probes from waiting for memory that clients hold.
             metrics_admission: new_admission_control(
-                Arc::new(budget.new_sibling(budget.limit() / 4)),
+                budget.new_sibling(),
                 self.metrics_connection_limit(),
             ),
             shards,

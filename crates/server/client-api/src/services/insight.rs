@@ -164,8 +164,13 @@ impl Services {
         let counts_requests = self.0.insight.counts_requests();
 
         let budget = &self.registry().budget;
-        let exhausted_accounts =
-            MemoryAccount::ALL.into_iter().filter(|account| budget.is_under_pressure(*account));
+        let is_exhausted = |account: &MemoryAccount| {
+            let is_client_account =
+                !matches!(account, MemoryAccount::Index | MemoryAccount::Replication);
+            let is_short = budget.is_under_pressure() || budget.is_contended(*account);
+            is_client_account && is_short && budget.used_bytes(*account) > 0
+        };
+        let exhausted_accounts = MemoryAccount::ALL.into_iter().filter(is_exhausted);
         let find_largest_memory_holder = |account: MemoryAccount| {
             let (client, bytes) = budget.largest_consumer(account)?;
             Some(pb::MemoryHolder {

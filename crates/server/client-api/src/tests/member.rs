@@ -112,7 +112,7 @@ impl Setup {
         let options = RuntimeOptions {
             client_urls: vec![format!("http://{name}:2379")],
             name,
-            client_limits: Arc::clone(self.config.budget.client_limits()),
+            memory: Arc::clone(&self.config.budget),
             data_dir: "/data".into(),
             bootstrap,
             election_timeout,
@@ -134,7 +134,7 @@ impl Setup {
         let handle = runtime.handle();
         network.link(local_id).connect(handle.clone());
 
-        let limits = Arc::clone(&handle.options().client_limits);
+        let limits = Arc::clone(handle.options().memory.client_limits());
         let mut login = LoginAuthenticator::new(BCRYPT_COST, limits);
         if let Some(jwt) = self.jwt {
             login = login.with_jwt(jwt);

@@ -149,6 +149,7 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("mainstay_memory_budget_bytes", Positive),
     ("mainstay_memory_bytes", Positive),
     // No call waits for memory here. The interop tests of the memory budget cover that.
+    ("mainstay_memory_used_bytes", Positive),
     ("mainstay_memory_waiting", Zero),
     ("mainstay_db_damaged_pages_total", Zero),
     // Scrubbing runs once a day.

@@ -476,11 +476,11 @@ fn downgrade_rejects_malformed_or_unsupported_version() {
 }
 
 #[test]
-fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
+fn exhausted_request_memory_pauses_heavy_client_but_not_light_client() {
     const RANGE: &str = "/etcdserverpb.KV/Range";
     let memory_budget = std::sync::Arc::new(MemoryBudget::with_limit(
         mainstay_limits::ClientLimits::for_tests(),
-        256 << 20,
+        16 << 20,
     ));
     let setup =
         Setup::with_config(crate::ServerConfig { budget: memory_budget.clone(), ..local_config() });
@@ -496,17 +496,20 @@ fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
 
         let hanging_range = pb::RangeRequest { serializable: false, ..large_range.clone() };
         let mut hanging_calls = tokio::task::JoinSet::new();
-        for _ in 0..20 {
+        for _ in 0..14 {
             let client = client.clone();
             let hanging_range = hanging_range.clone();
             hanging_calls.spawn(async move { client.call(RANGE, &hanging_range).await.code });
         }
-        // Seven requests fit, and keep their memory while they wait for a read index.
-        wait_until(|| memory_budget.waiter_count(MemoryAccount::Requests) == 13).await;
+        // The requests keep their memory while they wait for a read index.
+        wait_until(|| memory_budget.waiter_count(MemoryAccount::Requests) == 1).await;
+        assert!(memory_budget.is_under_pressure());
 
-        let _: pb::RangeResponse = client.call(RANGE, &small_range).await.ok();
+        let light_client = GrpcClient::connect(&server.address()).await;
+        let _: pb::RangeResponse = light_client.call(RANGE, &small_range).await.ok();
 
-        hanging_calls.shutdown().await;
+        server.link().drops_reads = false;
+        assert_eq!(hanging_calls.join_all().await, [Code::Ok as u8; 14]);
         wait_until(|| memory_budget.used_bytes(MemoryAccount::Requests) == 0).await;
         let _: pb::RangeResponse = client.call(RANGE, &large_range).await.ok();
     });

@@ -108,9 +108,8 @@ impl ResponseMemory {
         };
         // Cap the reservation instead of failing: the events are already in memory, and a revision
         // cannot be split.
-        let bytes = bytes
-            .saturating_mul(size_factor)
-            .min(client_budget.budget().max_reservation_bytes(Responses));
+        let bytes =
+            bytes.saturating_mul(size_factor).min(client_budget.budget().max_reservation_bytes());
 
         if reserved_events.is_none() {
             let reservation = match watcher_grant {
@@ -207,11 +206,7 @@ mod tests {
     /// Returns a client whose budget fits three responses of [`large_events`].
     fn new_client(needs_copies: bool) -> WatchClient {
         let memory = ClientBudget::new(
-            &Arc::new(MemoryBudget::with_shared_bytes(
-                ClientLimits::for_tests(),
-                16 * MIB,
-                8 * MIB,
-            )),
+            &Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), 4 * MIB)),
             "",
         );
         WatchClient { name: None, memory, needs_copies }

@@ -616,7 +616,9 @@ fn check_cpu_limit(facts: &ClusterFacts) -> Option<Finding> {
 
 fn check_memory(facts: &ClusterFacts) -> Option<Finding> {
     facts.cluster.members.iter().find_map(|member| {
-        if let Some(memory_consumer) = member.activity.memory_holders.last() {
+        if let Some(memory_consumer) =
+            member.activity.memory_holders.iter().max_by_key(|holder| holder.bytes)
+        {
             let client = &memory_consumer.client;
             let size = format_bytes(memory_consumer.bytes);
             let cause = format!(

@@ -1,0 +1,192 @@
+//! Bounds the memory of a connection's requests by not reading its socket under memory pressure.
+//!
+//! Incomplete requests could fill the memory, and then none would ever complete. Paused connections
+//! therefore take *turns*: each reads until one of its requests is complete. A turn is a
+//! reservation in [`MemoryAccount::Requests`], so it is granted at the latest when the member has
+//! no complete requests left to work on.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation, PendingReservation};
+use mainstay_types::limits::{
+    CLIENT_PROGRESS_BYTES_MIN, SMALL_MESSAGE_BYTES_MAX, SMALL_RESERVATION_BYTES_MAX,
+};
+
+/// Maximum bytes that a connection reads in one turn: a request of etcd's default maximum size.
+const TURN_BYTES_MAX: usize = 2 << 20;
+
+/// The data that a connection has received for requests that are not complete yet.
+pub(crate) struct IncomingData {
+    client: ClientBudget,
+    /// Bytes in h2's buffers, which no call has read yet.
+    buffered_bytes: usize,
+    /// Bytes of incomplete messages that calls have read.
+    partial_bytes: usize,
+    /// Attributes both amounts to the client, once they are large.
+    memory: MemoryReservation,
+    /// Whether request data has arrived since reading was last allowed. Other frames never pause a
+    /// connection, because window updates are what frees the memory of its responses.
+    has_new_data: bool,
+    state: ReadState,
+}
+
+enum ReadState {
+    Reading,
+    Paused(PendingReservation),
+    Turn { reservation: MemoryReservation, read_bytes: usize, bytes_due_by_next_tick: usize },
+}
+
+impl IncomingData {
+    pub(super) fn new(client: &ClientBudget) -> IncomingData {
+        IncomingData {
+            client: client.clone(),
+            buffered_bytes: 0,
+            partial_bytes: 0,
+            memory: client.force_reserve(MemoryAccount::Incoming, 0),
+            has_new_data: false,
+            state: ReadState::Reading,
+        }
+    }
+
+    /// Returns `Ready` if the socket may be read.
+    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.has_new_data {
+            return Poll::Ready(());
+        }
+
+        if self.has_room() {
+            self.state = ReadState::Reading;
+        } else if matches!(self.state, ReadState::Reading) {
+            let turn_bytes = TURN_BYTES_MAX.min(self.client.budget().guaranteed_bytes());
+            self.state =
+                ReadState::Paused(self.client.reserve(MemoryAccount::Requests, turn_bytes));
+        }
+        self.poll_turn(cx);
+        self.update_memory();
+
+        if self.is_paused() {
+            return Poll::Pending;
+        }
+        self.has_new_data = false;
+        Poll::Ready(())
+    }
+
+    fn has_room(&self) -> bool {
+        let budget = self.client.budget();
+        if !budget.is_under_pressure() {
+            return true;
+        }
+
+        let complete_bytes = self.client.reserved_bytes(MemoryAccount::Requests);
+        let held_bytes = self.buffered_bytes + self.partial_bytes + complete_bytes;
+        held_bytes <= SMALL_MESSAGE_BYTES_MAX
+            || (held_bytes <= SMALL_RESERVATION_BYTES_MAX && !budget.is_nearly_full())
+    }
+
+    fn poll_turn(&mut self, cx: &mut Context<'_>) {
+        let ReadState::Paused(pending_turn) = &mut self.state else { return };
+        self.state = match Pin::new(pending_turn).poll(cx) {
+            Poll::Pending => return,
+            Poll::Ready(Ok(reservation)) => {
+                ReadState::Turn { reservation, read_bytes: 0, bytes_due_by_next_tick: 0 }
+            }
+            // The limit was lowered, so the next turn will be shorter.
+            Poll::Ready(Err(_)) => ReadState::Reading,
+        };
+    }
+
+    fn is_paused(&self) -> bool {
+        matches!(self.state, ReadState::Paused(_))
+    }
+
+    /// Returns whether the connection has a turn or waits for one.
+    pub(crate) fn is_taking_turns(&self) -> bool {
+        !matches!(self.state, ReadState::Reading)
+    }
+
+    /// Ends a turn that the client has hardly used since the previous call.
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
+        // h2 stops reading while it cannot write, and would then never collect its turn.
+        self.poll_turn(cx);
+        if let ReadState::Turn { read_bytes, bytes_due_by_next_tick, .. } = &mut self.state {
+            let is_too_slow = *read_bytes < *bytes_due_by_next_tick;
+            *bytes_due_by_next_tick = *read_bytes + CLIENT_PROGRESS_BYTES_MIN;
+            if is_too_slow {
+                self.end_turn();
+            }
+        }
+        self.update_memory();
+    }
+
+    fn end_turn(&mut self) {
+        if matches!(self.state, ReadState::Turn { .. }) {
+            self.state = ReadState::Reading;
+        }
+    }
+
+    /// Records that the socket is empty, which ends a turn unless a request is incomplete.
+    pub(crate) fn record_empty_socket(&mut self) {
+        if self.buffered_bytes + self.partial_bytes == 0 {
+            self.end_turn();
+        }
+    }
+
+    /// Records that `bytes` of request data were read from the socket.
+    pub(super) fn record_read(&mut self, bytes: usize) {
+        self.has_new_data = true;
+        if let ReadState::Turn { reservation, read_bytes, .. } = &mut self.state {
+            *read_bytes += bytes;
+            if *read_bytes >= reservation.bytes() {
+                self.end_turn();
+            }
+        }
+    }
+
+    /// Records that h2 buffers `bytes` more until their call reads them.
+    pub(super) fn record_buffered(&mut self, bytes: usize) {
+        self.buffered_bytes += bytes;
+    }
+
+    pub(crate) fn has_buffered_data(&self) -> bool {
+        self.buffered_bytes > 0
+    }
+
+    /// Corrects the count of buffered bytes, because h2 silently discards data for closed calls.
+    pub(super) fn cap_buffered_bytes(&mut self, max_bytes: usize) {
+        self.buffered_bytes = self.buffered_bytes.min(max_bytes);
+        self.update_memory();
+    }
+
+    /// Records that a call has read `bytes` of a message.
+    pub(crate) fn record_delivered(&mut self, bytes: usize) {
+        self.buffered_bytes = self.buffered_bytes.saturating_sub(bytes);
+        self.partial_bytes += bytes;
+        if self.memory.bytes() > 0 {
+            self.memory.record_progress(bytes);
+        }
+        self.update_memory();
+    }
+
+    /// Records that a message of which `bytes` were delivered is complete or was abandoned.
+    pub(crate) fn release_message(&mut self, bytes: usize) {
+        self.partial_bytes -= bytes;
+        if bytes > SMALL_MESSAGE_BYTES_MAX {
+            self.end_turn();
+        }
+        self.update_memory();
+    }
+
+    fn update_memory(&mut self) {
+        let total_bytes = self.buffered_bytes + self.partial_bytes;
+        // Rounding keeps small requests away from the counters that all threads share.
+        let rounded_bytes = total_bytes - total_bytes % CLIENT_PROGRESS_BYTES_MIN;
+        if rounded_bytes == 0 && self.memory.bytes() == 0 {
+            return;
+        }
+
+        self.memory.resize(rounded_bytes);
+        let has_large_message = self.partial_bytes >= CLIENT_PROGRESS_BYTES_MIN;
+        self.memory.set_awaiting_client(has_large_message && !self.is_paused());
+    }
+}
