@@ -109,8 +109,7 @@ pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
 
 /// On a member with less memory than this, the following limits shrink proportionally (Mainstay):
 /// [`SNAPSHOT_BYTES`], [`PROPOSAL_WINDOW_BYTES`], [`RAFT_BACKLOG_BYTES_MAX`],
-/// [`CATCHUP_BYTES_MAX`], [`OVERLAY_BYTES_MAX`], [`WATCH_QUEUE_BYTES_MAX`] and
-/// [`WATCH_OUTBOXES_BYTES_MAX`].
+/// [`CATCHUP_BYTES_MAX`] and [`OVERLAY_BYTES_MAX`].
 pub const MEMORY_FOR_FULL_LIMITS_BYTES: u64 = 4 << 30;
 /// Lower bound for the limits that shrink with available memory (Mainstay). It fits two requests of
 /// the default maximum size.
@@ -121,8 +120,8 @@ pub const SHRUNK_LIMIT_BYTES_MIN: u64 = 4 << 20;
 pub const WATCH_OUTBOX_RESPONSES_MAX: usize = 256;
 /// Maximum bytes queued in one watch stream (Mainstay).
 pub const WATCH_OUTBOX_BYTES_MAX: usize = 8 << 20;
-/// Maximum bytes queued across all watch streams (Mainstay). At the limit, streams with queued
-/// responses switch to reading history. A shared event counts once for each stream that queues it.
+/// Maximum bytes queued across all watch streams of a gRPC proxy (Mainstay). A shared event counts
+/// once for each stream that queues it.
 pub const WATCH_OUTBOXES_BYTES_MAX: usize = 64 << 20;
 /// Number of watch stream tasks woken in one batch (Mainstay). Responses to other calls may have to
 /// wait for a whole batch.

@@ -210,7 +210,6 @@ fn random_queue_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits 
         catchup: pick(rng, &[1_000, 6_000, defaults.catchup]),
         overlay: pick(rng, &[1_000, 6_000, defaults.overlay]),
         snapshot: pick(rng, &[6_000, defaults.snapshot, defaults.snapshot]),
-        ..defaults
     }
 }
 

@@ -638,7 +638,7 @@ impl LocalMember {
 
     /// Connects a new stream to the watch hub. The caller must authorize each of its watchers.
     pub(crate) fn open_watch_stream(&self, client: WatchClient) -> WatchStream {
-        self.handle.watch_stream(Some(client))
+        self.handle.watch_stream(client)
     }
 }
 

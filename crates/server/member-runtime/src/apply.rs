@@ -26,7 +26,6 @@ use mainstay_failpoints::fail_point;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_raft::{Entry, EntryKind, Snapshot};
 use mainstay_types::{Index, Term};
-use mainstay_watch::{EventBatch, EventKind, WatchEvent};
 use parking_lot::Mutex;
 use prost::encoding::{decode_key, decode_varint};
 
@@ -40,6 +39,7 @@ use crate::storage::committer_handle::SnapshotRequest;
 use crate::storage::snapshot_receiver::received_db_path;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
+use crate::watch::RevisionChanges;
 use compaction::RunningCompaction;
 use handle::{ApplyCommand, CheckpointSlot};
 use membership::complete_membership;
@@ -70,7 +70,7 @@ pub(crate) struct Applier {
 #[derive(Default)]
 struct ApplyResults {
     replies: Vec<(u64, ProposalResult)>,
-    events: Vec<Arc<EventBatch>>,
+    events: Vec<RevisionChanges>,
     compact_revision: Option<i64>,
     has_granted_lease: bool,
 }
@@ -278,7 +278,8 @@ impl Applier {
         self.applied_index = entry.index;
         self.applied_term = entry.term;
         self.shared.hooks.before_append_rows(&self.state_machine, entry, &applied_entry);
-        let AppliedEntry { request_id, batch, outcome, events, lease_changes, op, counts, effects } =
+        results.events.extend(self.shared.watch.collect_changes(applied_entry.events()));
+        let AppliedEntry { request_id, batch, outcome, lease_changes, op, counts, effects } =
             applied_entry;
 
         let elapsed = self.shared.clock.now().saturating_sub(start);
@@ -306,9 +307,6 @@ impl Applier {
         self.shared.leases.apply(&lease_changes);
         results.has_granted_lease |=
             lease_changes.iter().any(|change| matches!(change, LeaseChange::Granted(_)));
-        if let Some(batch) = to_event_batch(events) {
-            results.events.push(Arc::new(batch));
-        }
 
         let result = outcome.map_err(RequestError::from);
         match effects.compaction {
@@ -621,16 +619,4 @@ fn may_be_slow_to_apply(entry: &Entry) -> bool {
     let fast_fields = [RequestField::Put as u32, RequestField::LeaseGrant as u32];
     entry.kind != EntryKind::Normal
         || !decode_key(&mut data).is_ok_and(|(field, _)| fast_fields.contains(&field))
-}
-
-/// Converts the events of one entry for the watchers. Returns `None` when there are none.
-fn to_event_batch(events: Vec<mainstay_mvcc::TxnEvent>) -> Option<EventBatch> {
-    let revision = events.first()?.revision.main;
-    let events = events.into_iter().map(|event| WatchEvent {
-        kind: if event.deleted { EventKind::Delete } else { EventKind::Put },
-        key: event.key,
-        kv: event.kv,
-        prev_kv: None,
-    });
-    Some(EventBatch { revision, events: events.collect() })
 }

@@ -147,8 +147,7 @@ impl AssembledMember {
             progress_interval: options.watch_progress_interval,
             seed,
             hooks: Arc::clone(&hooks),
-            limits: options.limits,
-            client_limits: Arc::clone(options.memory.client_limits()),
+            memory: Arc::clone(&options.memory),
         };
         let (watch, watch_loop, history_reader) = watch::new(watch_deps);
 

@@ -410,18 +410,17 @@ impl MemberHandle {
         }
     }
 
-    /// Opens a watch stream. If `client` is `None`, its memory is charged to an internal budget.
-    pub fn watch_stream(&self, client: Option<WatchClient>) -> WatchStream {
+    /// Opens a watch stream.
+    pub fn watch_stream(&self, client: WatchClient) -> WatchStream {
         self.shared.watch.open_stream(client)
     }
 
     /// Returns one page of the list of watchers, or `None` if `page` is past the end.
     ///
     /// # Errors
-    /// Fails if the watch thread is overloaded, does not respond in time, or has stopped.
+    /// Fails if the watch thread does not respond in time or has stopped.
     pub async fn list_watchers(&self, page: usize) -> Result<Option<WatcherPage>, RequestError> {
-        let reply_receiver =
-            self.shared.watch.list_watchers(page).ok_or(RequestError::TooManyRequests)?;
+        let reply_receiver = self.shared.watch.list_watchers(page);
         self.recv_with_timeout(self.shared.clock.now(), reply_receiver).await
     }
 

@@ -74,8 +74,6 @@ pub enum Tunable {
     OutboxResponses,
     /// Maximum bytes of events queued for the watch thread. Read once at startup.
     WatchQueueBytes,
-    /// Maximum bytes of unread large watch responses. Read once at startup.
-    WatchResponseBytes,
     /// Maximum size of a watch response that needs no memory reservation. Read once at startup.
     SmallWatchResponseBytes,
     /// Maximum number of inputs that the watch thread handles per batch.

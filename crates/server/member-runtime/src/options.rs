@@ -141,13 +141,6 @@ pub struct ByteLimits {
     pub overlay: u64,
     /// Size of the applied entries that triggers a snapshot; see [`limits::SNAPSHOT_BYTES`].
     pub snapshot: u64,
-    /// Limit on events queued for the watch thread; see [`limits::WATCH_QUEUE_BYTES_MAX`].
-    pub watch_queue: u64,
-    /// Limit on the responses in all outboxes; see [`limits::WATCH_OUTBOXES_BYTES_MAX`].
-    pub watch_outboxes: u64,
-    /// Limit on the `prev_kv` values that watchers can get for one revision: an eighth of the
-    /// memory.
-    pub previous_values: u64,
 }
 
 impl ByteLimits {
@@ -165,9 +158,6 @@ impl ByteLimits {
             catchup: scale_down(limits::CATCHUP_BYTES_MAX),
             overlay: scale_down(limits::OVERLAY_BYTES_MAX),
             snapshot: scale_down(limits::SNAPSHOT_BYTES),
-            watch_queue: scale_down(limits::WATCH_QUEUE_BYTES_MAX as u64),
-            watch_outboxes: scale_down(limits::WATCH_OUTBOXES_BYTES_MAX as u64),
-            previous_values: memory_bytes / 8,
         }
     }
 

@@ -16,35 +16,39 @@ mod tests;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_env::Clock;
-use mainstay_limits::ClientLimits;
-use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation};
-use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCHER_BYTES};
+use mainstay_limits::memory::{
+    ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation, PendingReservation,
+};
+use mainstay_mvcc::{MvccError, MvccEvent};
+use mainstay_types::limits::{
+    SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX, WATCHER_BYTES,
+};
 use mainstay_watch::{
     CreateWatcher, EventBatch, HistoryChunk, HistoryError, HistoryRead, HistoryReadId, PrevKvError,
-    WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody, WatchStreamId,
+    WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody, WatchStreamId,
     WatcherState,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::hooks::{RuntimeHooks, SafetyStep, Tunable};
-use crate::options::ByteLimits;
 use crate::replies::mailbox;
 use crate::stats::Stats;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::queue_counter::QueueCounter;
-use history::{HistorySource, PrevValueLimiter};
+use history::{ChunkOutcome, HistorySource, UNRESERVED_BYTES_MAX, event_kind, read_chunk};
 use outbox::{Outbox, OutboxSender};
-use response_memory::ResponseMemory;
 pub use response_memory::WatchClient;
+use response_memory::{CHECK_INTERVAL, COPY_FACTOR, ResponseMemory};
 
 /// A command that a client sends on its watch stream.
 #[derive(Clone, Debug)]
@@ -87,12 +91,38 @@ pub(crate) struct WatchDeps {
     /// Seed for the jitter of progress notifications.
     pub(crate) seed: u64,
     pub(crate) hooks: Arc<dyn RuntimeHooks>,
-    pub(crate) limits: ByteLimits,
-    pub(crate) client_limits: Arc<ClientLimits>,
+    pub(crate) memory: Arc<MemoryBudget>,
+}
+
+/// What the watch thread is told about one revision.
+pub(crate) enum RevisionChanges {
+    Events(Arc<EventBatch>),
+    /// The keys of a large deletion, whose events are built only if someone watches them.
+    Keys {
+        revision: i64,
+        keys: Vec<Bytes>,
+    },
+}
+
+impl RevisionChanges {
+    pub(crate) fn revision(&self) -> i64 {
+        match self {
+            RevisionChanges::Events(batch) => batch.revision,
+            RevisionChanges::Keys { revision, .. } => *revision,
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        match self {
+            RevisionChanges::Events(batch) => batch.memory_bytes(),
+            // The keys point into the revision's rows.
+            RevisionChanges::Keys { keys, .. } => size_of_val(keys.as_slice()),
+        }
+    }
 }
 
 enum WatchInput {
-    Batch(Arc<EventBatch>),
+    Changes(RevisionChanges),
     /// Check for a compaction, and for revisions that were not queued. Queued at most once.
     Check,
     Open(WatchStreamId, OutboxSender, MemoryReservation),
@@ -101,9 +131,9 @@ enum WatchInput {
     Drained(WatchStreamId),
     /// Queued once for each `Open`.
     Close(WatchStreamId),
-    History(HistoryReadId, Result<HistoryChunk, HistoryError>),
+    History(HistoryReadId, Result<HistoryChunk, HistoryError>, Option<MemoryReservation>),
     /// List the watchers in [`WATCHERS_PER_PAGE`] slots of the hub, starting at the given slot.
-    ListWatchers(usize, oneshot::Sender<Option<WatcherPage>>, MemoryReservation),
+    ListWatchers(usize, oneshot::Sender<Option<WatcherPage>>),
     Stop,
 }
 
@@ -124,10 +154,8 @@ struct WatchHandleInner {
     next_stream_id: AtomicU64,
     /// Limit for [`SharedWatchState::batch_bytes`].
     batch_bytes_max: usize,
-    /// Limit for [`SharedWatchState::outbox_bytes`].
-    outbox_bytes_max: usize,
-    /// The client that is charged for streams without a connection.
-    internal_client: WatchClient,
+    /// Is charged for memory that belongs to no single client.
+    common_budget: ClientBudget,
     stats: Arc<Stats>,
     state: Arc<SharedWatchState>,
     /// Lets the simulator inspect the hub. The reference is weak so that the worker is dropped when
@@ -149,15 +177,12 @@ struct SharedWatchState {
     pending_compaction: AtomicI64,
     /// The newest revision whose batch was not queued.
     skipped_to: AtomicI64,
-    /// Total size of the undelivered responses of all streams.
-    outbox_bytes: Arc<QueueCounter>,
 }
 
 /// Creates the watch handle and both watch threads' [`Part`]s, which run until
 /// [`WatchHandle::stop`] is called.
 pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReader) {
-    let WatchDeps { history, clock, stats, progress_interval, seed, hooks, limits, client_limits } =
-        deps;
+    let WatchDeps { history, clock, stats, progress_interval, seed, hooks, memory } = deps;
     // The senders keep both queues bounded: batches, commands and reads each have their own limit.
     let (inputs, input_queue) = bounded(usize::MAX);
     let (reads, read_queue) = bounded(usize::MAX);
@@ -165,39 +190,34 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReade
 
     let revision = history.revision();
     let compact_revision = history.compact_revision();
-    let internal_budget_bytes = hooks.tune(Tunable::WatchResponseBytes, 1 << 30) as usize;
-    let internal_budget = MemoryBudget::with_limit(client_limits, internal_budget_bytes);
-    let client_budget = ClientBudget::new(&Arc::new(internal_budget), "");
-    let internal_client = WatchClient { name: None, memory: client_budget, needs_copies: false };
+    let common_budget = ClientBudget::new(&memory, "watchers");
     let small_response_bytes =
         hooks.tune(Tunable::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
-    let prev_value_limiter = PrevValueLimiter::new(limits.previous_values as usize);
 
     let worker = Arc::new(Mutex::new(HubWorker {
         hub: WatchHub::new(WatchHubConfig { revision, compact_revision, progress_interval, seed }),
         host: HubHost {
-            memory: ResponseMemory::new(small_response_bytes as usize),
-            prev_value_limiter,
+            memory: ResponseMemory::new(small_response_bytes as usize, common_budget.clone()),
             outboxes: BTreeMap::new(),
             history: Arc::clone(&history),
             reads,
             stats: Arc::clone(&stats),
             hooks: Arc::clone(&hooks),
         },
-        clock,
+        clock: Arc::clone(&clock),
         stats: Arc::clone(&stats),
         shared: Arc::clone(&state),
     }));
 
     let next_stream_id = AtomicU64::new(0);
     let weak_worker = Arc::downgrade(&worker);
-    let batch_bytes_max = hooks.tune(Tunable::WatchQueueBytes, limits.watch_queue) as usize;
+    let batch_bytes_max =
+        hooks.tune(Tunable::WatchQueueBytes, WATCH_QUEUE_BYTES_MAX as u64) as usize;
     let inner = WatchHandleInner {
         inputs,
         next_stream_id,
         batch_bytes_max,
-        outbox_bytes_max: limits.watch_outboxes as usize,
-        internal_client,
+        common_budget,
         stats,
         state,
         worker: weak_worker,
@@ -208,31 +228,61 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReade
     let history_reader = WatchHistoryReader {
         history,
         reads: read_queue,
-        prev_value_limiter,
+        waiting_jobs: Vec::new(),
+        clock,
         watch_handle: handle.clone(),
     };
     (handle, WatchLoop { worker, inputs: input_queue }, history_reader)
 }
 
 impl WatchHandle {
+    /// Converts the events of one entry for [`WatchHandle::publish`], if there are any.
+    pub(crate) fn collect_changes(
+        &self,
+        events: impl Iterator<Item = MvccEvent> + Clone,
+    ) -> Option<RevisionChanges> {
+        let mut batch = EventBatch { revision: 0, events: Vec::with_capacity(1) };
+        let mut deletion_bytes = 0;
+        for event in events.clone() {
+            batch.revision = event.revision.main;
+            let kind = event_kind(&event);
+            let watch_event = WatchEvent { kind, kv: event.kv(), key: event.key, prev_kv: None };
+
+            // Unlike puts, deletions are not limited by the size of a request.
+            if event.deleted {
+                deletion_bytes += watch_event.memory_bytes();
+            }
+            if deletion_bytes > self.inner.batch_bytes_max / 8 {
+                let keys = events.map(|event| event.key).collect();
+                return Some(RevisionChanges::Keys { revision: batch.revision, keys });
+            }
+            batch.events.push(watch_event);
+        }
+        (!batch.events.is_empty()).then(|| RevisionChanges::Events(Arc::new(batch)))
+    }
+
     /// Queues the events of the next revision for the watch thread. Call it after publishing the
     /// view that contains them. Never blocks.
-    pub(crate) fn publish(&self, batch: Arc<EventBatch>) {
+    pub(crate) fn publish(&self, changes: RevisionChanges) {
         let shared = &self.inner.state;
         if shared.streams.load(Ordering::SeqCst) == 0 {
-            self.skip_to(batch.revision);
+            self.skip_to(changes.revision());
             return;
         }
 
         // Only the applier publishes, so the queue cannot grow between the check and the addition.
-        let bytes = batch.memory_bytes();
-        if self.queued_bytes() + bytes > self.inner.batch_bytes_max {
-            self.skip_to(batch.revision);
+        let bytes = changes.memory_bytes();
+        let queued_bytes = self.queued_bytes();
+        let budget = self.inner.common_budget.budget();
+        let is_memory_short =
+            queued_bytes > budget.guaranteed_bytes() && budget.is_under_pressure();
+        if is_memory_short || queued_bytes + bytes > self.inner.batch_bytes_max {
+            self.skip_to(changes.revision());
             return;
         }
 
         shared.batch_bytes.add(bytes, Ordering::Relaxed);
-        self.send(WatchInput::Batch(batch));
+        self.send(WatchInput::Changes(changes));
     }
 
     /// Returns the total size of the events queued for the watch thread, which never exceeds
@@ -278,19 +328,12 @@ impl WatchHandle {
 
     /// Opens a stream, preferably on the thread that will read from it. Dropping the stream closes
     /// it.
-    pub(crate) fn open_stream(&self, client: Option<WatchClient>) -> WatchStream {
+    pub(crate) fn open_stream(&self, client: WatchClient) -> WatchStream {
         let id = WatchStreamId(self.inner.next_stream_id.fetch_add(1, Ordering::Relaxed));
         let responses_max =
             self.inner.hooks.tune(Tunable::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
-        let client = client.unwrap_or_else(|| self.inner.internal_client.clone());
         let reservation = client.memory.force_reserve(MemoryAccount::Calls, WATCHER_BYTES);
-        let outbox = Arc::new(Outbox::new(
-            Arc::clone(&self.inner.state.outbox_bytes),
-            self.inner.outbox_bytes_max,
-            responses_max as usize,
-            mailbox::current(),
-            client,
-        ));
+        let outbox = Arc::new(Outbox::new(responses_max as usize, mailbox::current(), client));
 
         self.inner.state.streams.add(1, Ordering::SeqCst);
         // If the watch thread has exited, the `OutboxSender` is dropped, which closes the stream.
@@ -299,17 +342,10 @@ impl WatchHandle {
     }
 
     /// Requests one page of the list of watchers. The reply is `None` if `page` is past the end.
-    /// Returns `None` if too many such requests are already queued.
-    pub(crate) fn list_watchers(
-        &self,
-        page: usize,
-    ) -> Option<oneshot::Receiver<Option<WatcherPage>>> {
-        let client_budget = &self.inner.internal_client.memory;
-        let reservation =
-            client_budget.try_reserve(MemoryAccount::Calls, WATCHERS_PER_PAGE * WATCHER_BYTES)?;
+    pub(crate) fn list_watchers(&self, page: usize) -> oneshot::Receiver<Option<WatcherPage>> {
         let (reply_sender, reply_receiver) = oneshot::channel();
-        self.send(WatchInput::ListWatchers(page * WATCHERS_PER_PAGE, reply_sender, reservation));
-        Some(reply_receiver)
+        self.send(WatchInput::ListWatchers(page * WATCHERS_PER_PAGE, reply_sender));
+        reply_receiver
     }
 
     /// Stops both watch threads and closes every stream.
@@ -362,9 +398,7 @@ impl WatchStream {
             }
         }
 
-        let response = self.buffered_responses.pop_front();
-        self.outbox.release_bytes(response.iter());
-        Poll::Ready(response)
+        Poll::Ready(self.buffered_responses.pop_front())
     }
 
     fn record_delivered_events(&self) {
@@ -377,7 +411,6 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.outbox.release_bytes(self.buffered_responses.iter());
         self.handle.inner.state.streams.subtract(1, Ordering::SeqCst);
         self.handle.send(WatchInput::Close(self.id));
     }
@@ -387,9 +420,8 @@ impl Drop for WatchStream {
 struct HubHost {
     outboxes: BTreeMap<WatchStreamId, OutboxSender>,
     memory: ResponseMemory,
-    prev_value_limiter: PrevValueLimiter,
     history: Arc<dyn HistorySource>,
-    reads: Sender<HistoryRead>,
+    reads: Sender<HistoryJob>,
     stats: Arc<Stats>,
     hooks: Arc<dyn RuntimeHooks>,
 }
@@ -443,13 +475,15 @@ impl WatchHost for HubHost {
     }
 
     fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError> {
-        let value = self.history.read_kv_at(key, revision)?;
-        Ok(self.prev_value_limiter.add(revision, value)?)
+        Ok(self.history.load_view()?.read_kv_at(key, revision)?)
     }
 
     fn start_history_read(&mut self, read: HistoryRead) {
+        let mut outboxes = read.streams.iter().filter_map(|stream| self.outboxes.get(stream));
+        let needs_copies = outboxes.any(|outbox| outbox.client.needs_copies);
+        let memory_factor = if needs_copies { COPY_FACTOR } else { 1 };
         // This cannot fail: the history thread exits only after this sender is dropped.
-        let _ = self.reads.send(read);
+        let _ = self.reads.send(HistoryJob { read, memory_factor });
     }
 }
 
@@ -462,25 +496,100 @@ struct HubWorker {
     shared: Arc<SharedWatchState>,
 }
 
+struct HistoryJob {
+    read: HistoryRead,
+    /// The memory to reserve for a large revision, as a multiple of what the read itself needs.
+    memory_factor: usize,
+}
+
 /// The [`Part`] that reads old revisions for unsynced watchers, on its own thread.
 pub(crate) struct WatchHistoryReader {
     history: Arc<dyn HistorySource>,
-    reads: Receiver<HistoryRead>,
-    prev_value_limiter: PrevValueLimiter,
+    reads: Receiver<HistoryJob>,
+    /// Reads of large revisions that are waiting for memory.
+    waiting_jobs: Vec<(HistoryJob, PendingReservation)>,
+    clock: Arc<dyn Clock>,
     watch_handle: WatchHandle,
+}
+
+impl WatchHistoryReader {
+    /// Reads a chunk and passes it to the hub, unless the job has to wait for memory.
+    fn run_job(&mut self, job: HistoryJob, mut reservation: Option<MemoryReservation>) {
+        let view = match self.history.load_view() {
+            Ok(view) => view,
+            Err(error) => {
+                return self.complete_job(&job, Err(HistoryError::Failed(error.to_string())), None);
+            }
+        };
+
+        let budget = &self.watch_handle.inner.common_budget;
+        let result = loop {
+            let bytes_max = reservation.as_ref().map_or(UNRESERVED_BYTES_MAX, |reservation| {
+                reservation.bytes() / job.memory_factor
+            });
+            let needed_bytes = match read_chunk(&*view, &job.read, bytes_max) {
+                Ok(ChunkOutcome::NeedsMemory(bytes)) => bytes * job.memory_factor,
+                Ok(ChunkOutcome::Complete(chunk)) => break Ok(chunk),
+                Err(MvccError::Compacted) => {
+                    break Err(HistoryError::Compacted(self.history.compact_revision()));
+                }
+                Err(error) => break Err(HistoryError::Failed(error.to_string())),
+            };
+
+            budget.budget().measure();
+            reservation = budget.try_reserve(MemoryAccount::Responses, needed_bytes);
+            if reservation.is_some() {
+                continue;
+            }
+            if job.read.is_divisible() {
+                // The hub divides the read, so that watchers of other keys do not have to wait.
+                break Err(revision_too_large_error());
+            }
+            self.waiting_jobs.push((job, budget.reserve(MemoryAccount::Responses, needed_bytes)));
+            return;
+        };
+        self.complete_job(&job, result, reservation);
+    }
+
+    fn complete_job(
+        &self,
+        job: &HistoryJob,
+        mut result: Result<HistoryChunk, HistoryError>,
+        reservation: Option<MemoryReservation>,
+    ) {
+        self.watch_handle.inner.hooks.intercept_history(&mut result);
+        self.watch_handle.send(WatchInput::History(job.read.id, result, reservation));
+    }
+}
+
+fn revision_too_large_error() -> HistoryError {
+    let reason = "mainstay: the events and previous values of one revision do not fit in the \
+                  memory limit (--limits=memory-bytes): watch fewer keys, without prev_kv, or \
+                  from a later revision";
+    HistoryError::Failed(reason.to_owned())
 }
 
 impl Part for WatchHistoryReader {
     fn turn(&mut self) -> NextTurn {
-        if let Some(mut read) = self.reads.try_recv() {
+        if let Some(mut job) = self.reads.try_recv() {
             let hooks = &self.watch_handle.inner.hooks;
-            read.revisions_max =
-                hooks.tune(Tunable::HistoryRevisions, read.revisions_max as u64) as usize;
-            let mut result = self.history.read(&read, self.prev_value_limiter);
-            hooks.intercept_history(&mut result);
-            self.watch_handle.send(WatchInput::History(read.id, result));
+            job.read.revisions_max =
+                hooks.tune(Tunable::HistoryRevisions, job.read.revisions_max as u64) as usize;
+            self.run_job(job, None);
         }
-        NextTurn::OnInput(None)
+
+        let mut cx = Context::from_waker(Waker::noop());
+        for (job, mut pending_reservation) in std::mem::take(&mut self.waiting_jobs) {
+            match Pin::new(&mut pending_reservation).poll(&mut cx) {
+                Poll::Pending => self.waiting_jobs.push((job, pending_reservation)),
+                Poll::Ready(Ok(reservation)) => self.run_job(job, Some(reservation)),
+                Poll::Ready(Err(_)) => {
+                    self.complete_job(&job, Err(revision_too_large_error()), None)
+                }
+            }
+        }
+        let is_waiting = !self.waiting_jobs.is_empty();
+        NextTurn::OnInput(is_waiting.then(|| self.clock.now() + CHECK_INTERVAL))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -515,7 +624,6 @@ impl Part for WatchLoop {
         }
 
         let now = clock.now();
-        host.prev_value_limiter.reset();
         for stream in host.memory.poll_grants(now) {
             if !host.hooks.has_planted_bug(SafetyStep::ResumeWaitingStream) {
                 hub.on_outbox_drained(stream);
@@ -544,9 +652,14 @@ impl HubWorker {
     /// Handles one input. Returns `false` if the thread should exit.
     fn handle_input(&mut self, input: WatchInput) -> bool {
         match input {
-            WatchInput::Batch(batch) => {
-                self.shared.batch_bytes.subtract(batch.memory_bytes(), Ordering::Relaxed);
-                self.hub.publish(batch, &mut self.host);
+            WatchInput::Changes(changes) => {
+                self.shared.batch_bytes.subtract(changes.memory_bytes(), Ordering::Relaxed);
+                match changes {
+                    RevisionChanges::Events(batch) => self.hub.publish(batch, &mut self.host),
+                    RevisionChanges::Keys { revision, keys } => {
+                        self.hub.publish_keys(revision, &keys, &mut self.host)
+                    }
+                }
             }
             WatchInput::Check => {
                 // Cleared first, so that a later change queues another check.
@@ -568,10 +681,12 @@ impl HubWorker {
                 self.hub.close_stream(stream);
                 self.host.close(stream);
             }
-            WatchInput::History(id, result) => {
-                self.hub.complete_history_read(id, result, &mut self.host)
+            WatchInput::History(id, result, reservation) => {
+                self.host.memory.chunk_reservation = reservation;
+                self.hub.complete_history_read(id, result, &mut self.host);
+                self.host.memory.chunk_reservation = None;
             }
-            WatchInput::ListWatchers(first_slot, reply_sender, _reservation) => {
+            WatchInput::ListWatchers(first_slot, reply_sender) => {
                 let client_name = |stream| self.host.outboxes.get(&stream)?.client.name.clone();
                 let with_client_name =
                     |watcher: WatcherState| (client_name(watcher.stream), watcher);

@@ -54,7 +54,7 @@ impl StateMachine {
         }
     }
 
-    /// Runs `operation` in a write transaction and records the resulting rows and events.
+    /// Runs `operation` in a write transaction and records the resulting rows.
     fn run_write_txn(
         &mut self,
         context: &mut EntryContext,

@@ -90,14 +90,11 @@ impl KeySpaceWriter for KeySpaceTxn<'_> {
         range: &KeyRange,
         needs_prev_kvs: bool,
     ) -> Result<DeletedRange, ApplyError> {
-        let deleted_keys = self.txn.delete_range(range, needs_prev_kvs)?;
-        let key_count = deleted_keys.len() as i64;
-
-        let mut prev_kvs = Vec::with_capacity(if needs_prev_kvs { deleted_keys.len() } else { 0 });
-        for deleted_key in deleted_keys {
-            self.leases.detach(&deleted_key.key);
-            prev_kvs.extend(deleted_key.prev_kv);
-        }
+        let mut key_count = 0;
+        let prev_kvs = self.txn.delete_range(range, needs_prev_kvs, |key| {
+            key_count += 1;
+            self.leases.detach(key);
+        })?;
         Ok(DeletedRange { key_count, prev_kvs })
     }
 

@@ -47,10 +47,10 @@
 //! let entry = Entry { term: Term(1), index: Index(1), kind: EntryKind::Normal, data };
 //!
 //! let result = state_machine.apply(&entry, |_request_id| true)?;
+//! assert_eq!(result.events().len(), 1);
 //! // The rows must be appended before the state machine is used again.
 //! state_machine.backend().append(result.batch.expect("a new entry has a batch"));
 //!
-//! assert_eq!(result.events.len(), 1);
 //! assert_eq!(state_machine.view().revision(), 2);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

@@ -5,7 +5,7 @@ use std::fmt;
 use mainstay_backend::Batch;
 use mainstay_lease::Lease;
 use mainstay_membership::{Member, MembershipChangeError};
-use mainstay_mvcc::MvccOpCounts;
+use mainstay_mvcc::{MvccEvent, MvccOpCounts};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{ConfChange, ConfState};
 use mainstay_types::{LeaseId, MemberId};
@@ -135,8 +135,6 @@ pub struct AppliedEntry {
     pub batch: Option<Batch>,
     /// The response for the proposer's client.
     pub outcome: Result<ApplyReply, ApplyError>,
-    /// The watch events, which share one revision and are ordered by sub-revision.
-    pub events: Vec<mainstay_mvcc::TxnEvent>,
     /// The changes for the leader's lease timer, in order.
     pub lease_changes: Vec<LeaseChange>,
     /// The type of the request, for metrics. `None` for an entry without a request.
@@ -180,13 +178,18 @@ pub struct EntryEffects {
 }
 
 impl AppliedEntry {
+    /// Returns the entry's events, which share one revision and are ordered by sub-revision.
+    pub fn events(&self) -> impl ExactSizeIterator<Item = MvccEvent> + Clone {
+        let rows = self.batch.as_ref().map(Batch::key_rows).unwrap_or_default();
+        rows.iter().map(|row| MvccEvent::from_row(row.clone()).expect("the store encoded the row"))
+    }
+
     /// Returns the empty result for an entry that the database already contains.
     pub(crate) fn already_applied(request_id: u64) -> AppliedEntry {
         AppliedEntry {
             request_id,
             batch: None,
             outcome: Ok(ApplyReply::Done),
-            events: Vec::new(),
             lease_changes: Vec::new(),
             op: None,
             counts: MvccOpCounts::default(),

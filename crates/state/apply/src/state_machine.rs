@@ -15,7 +15,7 @@ use mainstay_auth::{AuthInfo, AuthStore};
 use mainstay_backend::{Backend, Batch, Bucket, meta};
 use mainstay_lease::LeaseTable;
 use mainstay_membership::{Membership, MembershipChange, MembershipChangeError};
-use mainstay_mvcc::{CompactionStep, FinishedTxn, MvccOpCounts, MvccStore, TxnEvent, View};
+use mainstay_mvcc::{CompactionStep, FinishedTxn, MvccOpCounts, MvccStore, View};
 use mainstay_raft::{ConfChange, ConfState, Entry};
 use mainstay_types::gojson;
 use mainstay_types::{Index, MemberId, Term, Version};
@@ -93,7 +93,6 @@ pub(crate) struct LoadedState {
 /// Accumulates the results of the entry that is being applied.
 pub(crate) struct EntryContext {
     pub(crate) batch: Batch,
-    pub(crate) events: Vec<TxnEvent>,
     pub(crate) lease_changes: Vec<LeaseChange>,
     pub(crate) effects: EntryEffects,
     pub(crate) op: Option<ApplyOp>,
@@ -103,12 +102,9 @@ pub(crate) struct EntryContext {
 }
 
 impl EntryContext {
-    /// Adds the rows, events and counts of a finished transaction.
+    /// Adds the rows and counts of a finished transaction.
     pub(crate) fn add_txn(&mut self, txn_result: FinishedTxn) {
-        for row in txn_result.rows {
-            self.batch.put_revision(row);
-        }
-        self.events = txn_result.events;
+        self.batch.set_key_rows(txn_result.rows);
         self.counts = txn_result.counts;
     }
 }
@@ -172,7 +168,6 @@ impl StateMachine {
 
         let mut context = EntryContext {
             batch: Batch::new((decoded_entry.index, decoded_entry.term)),
-            events: Vec::new(),
             lease_changes: Vec::new(),
             effects: EntryEffects::default(),
             op: None,
@@ -216,10 +211,9 @@ impl StateMachine {
 
         self.applied_index = decoded_entry.index;
         self.applied_term = decoded_entry.term;
-        let EntryContext { batch, events, lease_changes, effects, op, counts, is_local: _ } =
-            context;
+        let EntryContext { batch, lease_changes, effects, op, counts, is_local: _ } = context;
         let batch = Some(batch);
-        Ok(AppliedEntry { request_id, batch, outcome, events, lease_changes, op, counts, effects })
+        Ok(AppliedEntry { request_id, batch, outcome, lease_changes, op, counts, effects })
     }
 
     /// Checks alarms and permissions, executes the request, and then reports an exceeded quota.

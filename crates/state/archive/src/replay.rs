@@ -15,7 +15,7 @@ use std::time::Duration;
 use mainstay_apply::{FatalApplyError, StateLoadError, StateMachine};
 use mainstay_backend::{BackendError, BackendOptions};
 use mainstay_env::Disk;
-use mainstay_mvcc::TxnEvent;
+use mainstay_mvcc::MvccEvent;
 use mainstay_proto::raftpb;
 use mainstay_snapshot_file::SnapshotFileError;
 use mainstay_types::Index;
@@ -434,7 +434,7 @@ impl ArchiveReplay {
     pub fn run(
         &mut self,
         target: ReplayTarget,
-        on_change: &mut dyn FnMut(u64, &TxnEvent),
+        on_change: &mut dyn FnMut(u64, &MvccEvent),
     ) -> Result<(), ReplayError> {
         // A full disk may have interrupted the previous call.
         self.finish_compaction()?;
@@ -525,7 +525,7 @@ impl ArchiveReplay {
         &mut self,
         object: &LogObject,
         target: ReplayTarget,
-        on_change: &mut dyn FnMut(u64, &TxnEvent),
+        on_change: &mut dyn FnMut(u64, &MvccEvent),
     ) -> Result<bool, ReplayError> {
         self.state_machine.set_options(object.options.into());
         let is_after_target =
@@ -606,16 +606,17 @@ impl ArchiveReplay {
         }
     }
 
-    fn apply_entry(&mut self, entry: &raftpb::Entry) -> Result<Vec<TxnEvent>, ReplayError> {
+    fn apply_entry(&mut self, entry: &raftpb::Entry) -> Result<Vec<MvccEvent>, ReplayError> {
         let describe_entry = || format!("entry {}", entry.index.unwrap_or(0));
         let entry = entry_from_pb(entry.clone())
             .map_err(|error| ArchiveError::damaged(&describe_entry(), error))?;
 
         let outcome = self.state_machine.apply(&entry, |_| false)?;
+        let events = outcome.events().collect();
         if let Some(batch) = outcome.batch {
             self.state_machine.backend().append(batch);
         }
-        Ok(outcome.events)
+        Ok(events)
     }
 
     /// Runs any pending compaction to completion, committing whenever too many rows are in memory.

@@ -88,7 +88,6 @@ impl KeyEdit {
 /// The effect of an edit on one key, which is propagated up to the root.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EditResult {
-    prev_state: Option<KeyState>,
     change: KeyChange,
     old_sizes: KeySizes,
     new_sizes: KeySizes,
@@ -224,7 +223,7 @@ impl KeyIndex {
     }
 
     /// Records a put whose key and value have a total length of `bytes`. Returns the key's
-    /// previous and new state.
+    /// new state.
     ///
     /// # Panics
     /// Panics if `revision` is not newer than the key's last change.
@@ -234,9 +233,8 @@ impl KeyIndex {
         revision: Revision,
         bytes: usize,
         lease: LeaseId,
-    ) -> (Option<KeyState>, KeyState) {
-        let result = self.edit(key, KeyEdit::Put { revision, bytes, lease });
-        (result.prev_state, result.change.key_state())
+    ) -> KeyState {
+        self.edit(key, KeyEdit::Put { revision, bytes, lease }).change.key_state()
     }
 
     /// Records the deletion of an existing key.

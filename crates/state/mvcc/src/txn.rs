@@ -4,39 +4,15 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use mainstay_backend::{KeyRow, KeyValueRef, encode_key_value};
+use mainstay_backend::{KeyRow, KeyValueRef, TombstoneEncoder, encode_key_value};
 use mainstay_proto::mvccpb;
-use mainstay_types::{KeyRange, LeaseId, Revision};
+use mainstay_types::{KeyRange, LeaseId, RangeEnd, Revision};
 
 use crate::error::MvccError;
 use crate::index::WalkStep;
 use crate::item::KeyState;
 use crate::range::{self, RangeReply, RangeSource, decode_row};
 use crate::store::MvccStore;
-
-/// A change that a transaction made to one key, to be published to watchers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TxnEvent {
-    /// Whether the key was deleted.
-    pub deleted: bool,
-    /// The revision of the change; `sub` counts the changes of the transaction.
-    pub revision: Revision,
-    /// The key that was put or deleted.
-    pub key: Bytes,
-    /// The encoded `KeyValue`. For a deletion it has only the key and the mod revision.
-    pub kv: Bytes,
-    /// The revision of the replaced value, or `None` when the key did not exist.
-    pub prev_revision: Option<Revision>,
-}
-
-/// A key that was removed by [`WriteTxn::delete_range`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeletedKey {
-    /// The key, copied from the index.
-    pub key: Bytes,
-    /// The deleted `KeyValue`, if requested.
-    pub prev_kv: Option<mvccpb::KeyValue>,
-}
 
 /// Number of operations of a transaction, as etcd counts them for its metrics (mvcc,
 /// `metricsTxnWrite`).
@@ -61,8 +37,6 @@ pub struct FinishedTxn {
     pub revision: i64,
     /// Rows to append to the backend.
     pub rows: Vec<KeyRow>,
-    /// Events, in the order of their sub revisions.
-    pub events: Vec<TxnEvent>,
     /// Operation counts, for metrics.
     pub counts: MvccOpCounts,
 }
@@ -73,7 +47,7 @@ pub struct WriteTxn<'s> {
     /// The main revision that this transaction's changes receive.
     main_revision: i64,
     rows: Vec<KeyRow>,
-    events: Vec<TxnEvent>,
+    tombstones: TombstoneEncoder,
     /// Number of reads since [`WriteTxn::end_comparisons`].
     read_count: Cell<u64>,
     /// All other operations, and the reads before [`WriteTxn::end_comparisons`].
@@ -87,7 +61,7 @@ impl<'s> WriteTxn<'s> {
             store,
             main_revision,
             rows: Vec::new(),
-            events: Vec::new(),
+            tombstones: TombstoneEncoder::default(),
             read_count: Cell::new(0),
             counts: MvccOpCounts::default(),
         }
@@ -167,8 +141,7 @@ impl<'s> WriteTxn<'s> {
         self.counts.put_bytes += (key.len() + value.len()) as u64;
 
         let revision = self.next_revision();
-        let (prev_state, state) =
-            self.store.index.put(key, revision, key.len() + value.len(), lease);
+        let state = self.store.index.put(key, revision, key.len() + value.len(), lease);
         let kv = encode_key_value(&KeyValueRef {
             key,
             create_revision: state.create_revision,
@@ -178,18 +151,12 @@ impl<'s> WriteTxn<'s> {
             lease: lease.0,
         });
 
-        self.rows.push(KeyRow { revision, tombstone: false, value: kv.clone() });
-        self.events.push(TxnEvent {
-            deleted: false,
-            revision,
-            key: key_from_encoded_kv(&kv, key),
-            kv,
-            prev_revision: prev_state.map(|state| state.mod_revision),
-        });
+        self.rows.push(KeyRow { revision, tombstone: false, value: kv });
         state
     }
 
-    /// Deletes every key of the range, in order.
+    /// Deletes every key of the range, and passes each to `on_delete` in order. Returns the deleted
+    /// `KeyValue`s if `needs_prev_kv` is set.
     ///
     /// # Errors
     /// Fails if `needs_prev_kv` is set and a previous value cannot be read.
@@ -197,47 +164,39 @@ impl<'s> WriteTxn<'s> {
         &mut self,
         range: &KeyRange,
         needs_prev_kv: bool,
-    ) -> Result<Vec<DeletedKey>, MvccError> {
+        mut on_delete: impl FnMut(&[u8]),
+    ) -> Result<Vec<mvccpb::KeyValue>, MvccError> {
         self.counts.deletes += 1;
         if needs_prev_kv {
             self.increment_read_count();
         }
 
-        let mut keys = Vec::new();
+        if range.end != RangeEnd::Single && !range.is_empty() {
+            self.rows.reserve(self.store.index.count(range));
+        }
+        let first_row_index = self.rows.len();
+        let mut prev_revisions = Vec::new();
         self.store.index.walk(range, None, &mut |key, state| {
-            keys.push((Bytes::copy_from_slice(key), state));
+            let revision = Revision::new(self.main_revision, self.rows.len() as i64);
+            let value = self.tombstones.encode(key);
+            self.rows.push(KeyRow { revision, tombstone: true, value });
+            if needs_prev_kv {
+                prev_revisions.push(state.mod_revision);
+            }
             WalkStep::Continue
         });
 
-        let mut deleted_keys = Vec::with_capacity(keys.len());
-        for (key, state) in keys {
-            let prev_kv = if needs_prev_kv {
-                let row = range::detach_from_page(self.value(state.mod_revision)?);
-                Some(decode_row(state.mod_revision, row)?)
-            } else {
-                None
-            };
-            self.delete(&key, state);
-            deleted_keys.push(DeletedKey { key, prev_kv });
+        for row in &self.rows[first_row_index..] {
+            let key = KeyValueRef::decode(&row.value).expect("the row was encoded above").key;
+            self.store.index.delete(key, row.revision);
+            on_delete(key);
         }
-        Ok(deleted_keys)
-    }
 
-    fn delete(&mut self, key: &Bytes, state: KeyState) {
-        let revision = self.next_revision();
-        self.store.index.delete(key, revision);
-
-        // A deletion's row contains only the key. The event also has the mod revision.
-        let row = encode_key_value(&KeyValueRef { key, ..Default::default() });
-        let event_kv = KeyValueRef { key, mod_revision: revision.main, ..Default::default() };
-        self.rows.push(KeyRow { revision, tombstone: true, value: row });
-        self.events.push(TxnEvent {
-            deleted: true,
-            revision,
-            key: key.clone(),
-            kv: encode_key_value(&event_kv),
-            prev_revision: Some(state.mod_revision),
-        });
+        let mut prev_kvs = Vec::with_capacity(prev_revisions.len());
+        for revision in prev_revisions {
+            prev_kvs.push(decode_row(revision, range::detach_from_page(self.value(revision)?))?);
+        }
+        Ok(prev_kvs)
     }
 
     /// Ends the transaction. The index already contains the changes. The caller must append the
@@ -250,7 +209,7 @@ impl<'s> WriteTxn<'s> {
         let read_count = self.read_count.get();
         counts.ranges += read_count;
         counts.txns += u64::from(read_count + counts.puts + counts.deletes > 1);
-        FinishedTxn { revision, rows: self.rows, events: self.events, counts }
+        FinishedTxn { revision, rows: self.rows, counts }
     }
 
     fn next_revision(&self) -> Revision {
@@ -299,18 +258,6 @@ impl RangeSource for WriteTxn<'_> {
         };
         revisions.iter().map(take_value).collect()
     }
-}
-
-/// Returns the key as a slice of the encoded `KeyValue`, which avoids copying it.
-fn key_from_encoded_kv(kv: &Bytes, key: &[u8]) -> Bytes {
-    // Skip the tag and find the last byte of the varint that holds the key's length.
-    let mut offset = 1;
-    while kv.get(offset).is_some_and(|byte| byte & 0x80 != 0) {
-        offset += 1;
-    }
-    let shared_key = kv.slice(offset + 1..offset + 1 + key.len());
-    assert!(shared_key == key, "an encoded KeyValue must begin with its key");
-    shared_key
 }
 
 /// Returns a `KeyValue` with only the revisions and the version.

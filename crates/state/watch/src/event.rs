@@ -1,6 +1,7 @@
 //! Events, and their encoding as `events` fields of a `WatchResponse`.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mainstay_types::limits::WATCH_RECENT_BYTES_MAX;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 /// The kinds of changes to a key.
@@ -120,6 +121,15 @@ pub(crate) struct SharedEventBatch {
 /// A failure to read a key's previous value. The hub only forwards the message to the watcher.
 pub type PrevKvError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The reason why the hub cannot encode an event with its previous value.
+#[derive(Debug)]
+pub(crate) enum EncodeFailure {
+    Unreadable(PrevKvError),
+    /// The batch has outgrown the cache of recent batches. Its watchers must read it from history,
+    /// where the host can wait for the disk and for memory without delaying other watchers.
+    BatchTooLarge,
+}
+
 /// A callback that reads the encoded `KeyValue` of a key at a revision.
 pub(crate) type PrevKvReader<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PrevKvError> + 'p;
 
@@ -152,7 +162,7 @@ impl SharedEventBatch {
         event_index: usize,
         needs_prev_kv: bool,
         read_prev_kv: &mut PrevKvReader<'_>,
-    ) -> Result<Bytes, PrevKvError> {
+    ) -> Result<Bytes, EncodeFailure> {
         let cache = if needs_prev_kv {
             &mut self.encoded_with_prev
         } else {
@@ -170,8 +180,11 @@ impl SharedEventBatch {
             None
         } else if event.prev_kv.is_some() || self.has_all_prev_kvs {
             event.prev_kv.clone()
+        } else if self.bytes > WATCH_RECENT_BYTES_MAX {
+            return Err(EncodeFailure::BatchTooLarge);
         } else {
-            let prev_kv = read_prev_kv(&event.key, self.batch.revision - 1)?;
+            let prev_kv = read_prev_kv(&event.key, self.batch.revision - 1)
+                .map_err(EncodeFailure::Unreadable)?;
             self.bytes += prev_kv.as_ref().map_or(0, Bytes::len);
             prev_kv
         };

@@ -2,18 +2,23 @@
 //!
 //! Watchers that need about the same revisions share a chunk. A chunk comes from the recent batches
 //! in memory if possible. Otherwise the hub asks its host to read the chunk from the store.
+//!
+//! A shared read that fails is repeated for each half of its watchers, so that a watcher is only
+//! ever canceled because of its own events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mainstay_types::KeyRange;
 use mainstay_types::limits::{
     WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX, WATCH_CATCHUP_WATCHERS_MAX,
     WATCH_HISTORY_READS_MAX,
 };
-use mainstay_types::{KeyRange, RangeEnd};
 
-use crate::event::{EventBatch, SharedEventBatch};
-use crate::hub::{EncodedEventCache, WatchHost, WatchHub, WatcherPhase};
+use crate::event::{EncodeFailure, EventBatch, EventKind, SharedEventBatch};
+use crate::hub::{
+    EncodedEventCache, EventSelection, WatchHost, WatchHub, WatchStreamId, WatcherPhase,
+};
 use crate::index::WatcherIndex;
 use crate::response::WatchResponseBody;
 
@@ -26,10 +31,10 @@ pub struct HistoryReadId(pub(crate) u64);
 pub struct HistoryRead {
     /// The id to pass to [`WatchHub::complete_history_read`].
     pub id: HistoryReadId,
-    /// The keys to read.
-    pub range: KeyRange,
-    /// The keys whose events need the previous value.
-    pub prev_kv_range: Option<KeyRange>,
+    /// The streams of the watchers that are waiting for the chunk.
+    pub streams: Vec<WatchStreamId>,
+    /// The events that those watchers need.
+    interests: Vec<(KeyRange, EventSelection)>,
     /// The first revision to read.
     pub start_revision: i64,
     /// Maximum number of distinct revisions.
@@ -39,14 +44,57 @@ pub struct HistoryRead {
     pub bytes_max: usize,
 }
 
+/// What the watchers of a [`HistoryRead`] need of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EventDemand {
+    /// No watcher receives the event.
+    Nothing,
+    /// The event without the previous value.
+    Event,
+    /// The event and the previous value.
+    EventAndPrevKv,
+}
+
+impl HistoryRead {
+    /// Returns whether the watchers need different events. If so, a failure cancels none of them.
+    pub fn is_divisible(&self) -> bool {
+        self.interests.len() > 1
+    }
+
+    /// Returns a function that tells the demand for an event from its key, kind and revision.
+    pub fn demand_lookup(&self) -> impl FnMut(&[u8], EventKind, i64) -> EventDemand {
+        let mut index = WatcherIndex::default();
+        for (position, (range, _)) in (0..).zip(&self.interests) {
+            index.add(range, position);
+        }
+
+        move |key, kind, revision| {
+            let mut demand = EventDemand::Nothing;
+            index.for_each_matching_group(key, |_, group| {
+                for &position in &group.slots {
+                    let (_, selection) = &self.interests[position as usize];
+                    if selection.includes(kind, revision) {
+                        demand = if selection.prev_kv {
+                            EventDemand::EventAndPrevKv
+                        } else {
+                            demand.max(EventDemand::Event)
+                        };
+                    }
+                }
+            });
+            demand
+        }
+    }
+}
+
 /// The result of a [`HistoryRead`].
 #[derive(Clone, Debug)]
 pub struct HistoryChunk {
-    /// The batches that have events in the range, in revision order. Each contains all of its
-    /// revision's events in the range.
+    /// The batches that have events in demand, in revision order. Each contains all of its
+    /// revision's events in demand.
     pub batches: Vec<Arc<EventBatch>>,
     /// The revision to continue with, which is after the read's first revision. All earlier
-    /// events in the range are in `batches`.
+    /// events in demand are in `batches`.
     pub next_revision: i64,
     /// The current revision of the view that was read.
     pub view_revision: i64,
@@ -76,7 +124,8 @@ impl HistoryChunk {
 pub enum HistoryError {
     /// Revisions below this one are compacted.
     Compacted(i64),
-    /// The disk failed. The watchers are canceled with this reason.
+    /// The disk failed, or the events do not fit in memory. The watchers that need them are
+    /// canceled with this reason.
     Failed(String),
 }
 
@@ -87,11 +136,16 @@ struct WaitingWatcher {
     serial: u64,
 }
 
+/// A history read that the host has not completed yet.
+struct PendingRead {
+    waiters: Vec<WaitingWatcher>,
+    is_divisible: bool,
+}
+
 /// The hub's bookkeeping for bringing lagging watchers up to date.
 #[derive(Default)]
 pub(crate) struct CatchUpState {
-    /// The watchers for which each read was started.
-    pending_reads: BTreeMap<HistoryReadId, Vec<WaitingWatcher>>,
+    pending_reads: BTreeMap<HistoryReadId, PendingRead>,
     /// The revision at which the search for lagging watchers resumes, so that they are served
     /// round-robin.
     round_robin_revision: i64,
@@ -115,7 +169,7 @@ impl WatchHub {
         {
             self.deliver_recent_chunk(start_revision, &slots, host);
         } else {
-            self.start_shared_history_read(start_revision, &slots, host);
+            self.start_shared_history_read(slots, host);
         }
         true
     }
@@ -130,7 +184,7 @@ impl WatchHub {
         result: Result<HistoryChunk, HistoryError>,
         host: &mut dyn WatchHost,
     ) {
-        let waiters =
+        let PendingRead { waiters, is_divisible } =
             self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
         let slots: Vec<u32> = waiters
             .iter()
@@ -148,10 +202,13 @@ impl WatchHub {
             Err(HistoryError::Compacted(revision)) => {
                 self.on_compaction(revision, host);
                 for slot in slots {
-                    if self.watcher(slot).phase == WatcherPhase::CatchingUp {
-                        self.assign_watcher_phase(slot, host);
-                    }
+                    self.assign_watcher_phase(slot, host);
                 }
+            }
+            Err(HistoryError::Failed(_)) if is_divisible => {
+                let (first_half, second_half) = slots.split_at(slots.len() / 2);
+                self.start_shared_history_read(first_half.to_vec(), host);
+                self.start_shared_history_read(second_half.to_vec(), host);
             }
             Err(HistoryError::Failed(reason)) => {
                 for slot in slots {
@@ -232,34 +289,39 @@ impl WatchHub {
         self.clear_recent_batches_if_unused();
     }
 
-    /// Starts one history read that covers the ranges of all watchers in `slots`.
-    fn start_shared_history_read(
-        &mut self,
-        start_revision: i64,
-        slots: &[u32],
-        host: &mut dyn WatchHost,
-    ) {
+    /// Starts one history read for the watchers in `slots`, if there are any.
+    fn start_shared_history_read(&mut self, mut slots: Vec<u32>, host: &mut dyn WatchHost) {
+        let next_revisions = slots.iter().map(|&slot| self.watcher(slot).next_revision);
+        let Some(start_revision) = next_revisions.min() else { return };
         let id = self.new_read_id();
+
+        // Keep similar watchers together, in case the read has to be divided.
+        slots.sort_by_key(|&slot| {
+            let watcher = self.watcher(slot);
+            (&watcher.range.start, watcher.next_revision, watcher.prev_kv)
+        });
         let watchers = slots.iter().map(|&slot| self.watcher(slot));
-        let range = covering_range(watchers.clone().map(|watcher| &watcher.range))
-            .expect("a read has at least one watcher");
-        let prev_kv_range = covering_range(
-            watchers.filter(|watcher| watcher.prev_kv).map(|watcher| &watcher.range),
-        );
+        let streams = watchers.clone().map(|watcher| watcher.stream).collect();
+        let mut interests: Vec<_> = watchers
+            .map(|watcher| (watcher.range.clone(), watcher.selection(watcher.next_revision)))
+            .collect();
+        interests.dedup();
+        let read = HistoryRead {
+            id,
+            streams,
+            interests,
+            start_revision,
+            revisions_max: WATCH_CATCHUP_REVISIONS_MAX,
+            bytes_max: WATCH_CATCHUP_BYTES_MAX,
+        };
 
         let waiters = slots
             .iter()
             .map(|&slot| WaitingWatcher { slot, serial: self.watcher(slot).serial })
             .collect();
-        self.catch_up.pending_reads.insert(id, waiters);
-        host.start_history_read(HistoryRead {
-            id,
-            range,
-            prev_kv_range,
-            start_revision,
-            revisions_max: WATCH_CATCHUP_REVISIONS_MAX,
-            bytes_max: WATCH_CATCHUP_BYTES_MAX,
-        });
+        let pending_read = PendingRead { waiters, is_divisible: read.is_divisible() };
+        self.catch_up.pending_reads.insert(id, pending_read);
+        host.start_history_read(read);
     }
 
     /// Sends watchers the events of `batches` that they have not received, and updates their phase.
@@ -306,7 +368,11 @@ impl WatchHub {
                 ) {
                     Ok(Some(events)) => events,
                     Ok(None) => continue,
-                    Err(error) => {
+                    Err(EncodeFailure::BatchTooLarge) => {
+                        self.assign_watcher_phase(slot, host);
+                        continue;
+                    }
+                    Err(EncodeFailure::Unreadable(error)) => {
                         self.cancel_watcher(
                             slot,
                             self.store_revision,
@@ -322,7 +388,7 @@ impl WatchHub {
             }
         }
 
-        // Watchers that were neither blocked nor canceled have now received the whole chunk.
+        // Watchers whose phase is unchanged have now received the whole chunk.
         for &slot in slots {
             if self.watcher(slot).phase == WatcherPhase::CatchingUp {
                 let watcher = self.watcher_mut(slot);
@@ -350,47 +416,8 @@ fn read_prev_kvs(
 
         let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);
         if shared_batch.encode_event(event_index, true, &mut read_prev_kv).is_err() {
-            // `deliver_chunk` hits the same error and cancels the watchers.
+            // `deliver_chunk` hits the same error and handles it.
             return;
         }
     }
-}
-
-/// Returns the smallest range that contains all `ranges`, or `None` if there are none.
-fn covering_range<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Option<KeyRange> {
-    let mut result: Option<KeyRange> = None;
-    for range in ranges {
-        let Some(merged_range) = &mut result else {
-            result = Some(range.clone());
-            continue;
-        };
-        if merged_range == range {
-            continue;
-        }
-
-        if range.start < merged_range.start {
-            let was_single_key = merged_range.end == RangeEnd::Single;
-            let old_start = std::mem::replace(&mut merged_range.start, range.start.clone());
-            if was_single_key {
-                merged_range.end = exclusive_end(&KeyRange::single(old_start));
-            }
-        } else {
-            merged_range.end = exclusive_end(merged_range);
-        }
-        merged_range.end = match (merged_range.end.clone(), exclusive_end(range)) {
-            (RangeEnd::Before(a), RangeEnd::Before(b)) => RangeEnd::Before(a.max(b)),
-            _ => RangeEnd::Unbounded,
-        };
-    }
-    result
-}
-
-/// Returns the end of a range. For a single key, that is the next possible key.
-fn exclusive_end(range: &KeyRange) -> RangeEnd {
-    if range.end != RangeEnd::Single {
-        return range.end.clone();
-    }
-    let mut next_key = range.start.to_vec();
-    next_key.push(0);
-    RangeEnd::Before(next_key.into())
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_types::KeyRange;
 
-use crate::event::{EventBatch, EventKind, PrevKvError, SharedEventBatch};
+use crate::event::{EncodeFailure, EventBatch, EventKind, PrevKvError, SharedEventBatch};
 use crate::history::{CatchUpState, HistoryRead, HistoryReadId};
 use crate::index::{EventPosition, EventPositions, GroupPosition, WatcherIndex};
 use crate::recent::RecentBatches;
@@ -189,11 +189,21 @@ pub(crate) struct PendingProgress {
 
 /// The options that determine which events of its range a watcher receives, and in what form.
 /// Watchers with equal options share the encoded events.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EventSelection {
     start_revision: i64,
     filters: WatchFilters,
-    prev_kv: bool,
+    pub(crate) prev_kv: bool,
+}
+
+impl EventSelection {
+    pub(crate) fn includes(&self, kind: EventKind, revision: i64) -> bool {
+        let is_filtered_out = match kind {
+            EventKind::Put => self.filters.no_put,
+            EventKind::Delete => self.filters.no_delete,
+        };
+        revision >= self.start_revision && !is_filtered_out
+    }
 }
 
 /// Dispatches events to watchers. The crate's documentation lists the guarantees.
@@ -474,43 +484,69 @@ impl WatchHub {
         self.process_ready_progress_requests(host);
     }
 
+    /// Publishes a revision that is too large for a batch, given the keys that it changed. Their
+    /// watchers read it from history, and all other watchers stay synced.
+    pub fn publish_keys(&mut self, revision: i64, keys: &[Bytes], host: &mut dyn WatchHost) {
+        if revision <= self.revision {
+            return;
+        }
+        self.skip_to(revision - 1, host);
+
+        let mut matched_groups = BTreeSet::new();
+        let mut slots = Vec::new();
+        for key in keys {
+            self.synced.for_each_matching_group(key, |group_id, group| {
+                if matched_groups.insert(group_id) {
+                    slots.extend(&group.slots);
+                }
+            });
+        }
+        self.advance_without_batch(revision, slots, host);
+    }
+
     /// Skips revisions whose batches will not arrive, because a snapshot was installed or the queue
     /// to the hub was full. Synced watchers continue from history, except those that start
     /// after `revision` (semantics 6.19).
     pub fn skip_to(&mut self, revision: i64, host: &mut dyn WatchHost) {
-        if revision <= self.revision {
-            return;
+        if revision > self.revision {
+            self.advance_without_batch(revision, self.occupied_slots(), host);
         }
+    }
 
+    /// Moves the hub to `revision`, and leaves the watchers in `slots` behind.
+    fn advance_without_batch(&mut self, revision: i64, slots: Vec<u32>, host: &mut dyn WatchHost) {
         let next_revision = self.revision + 1;
         self.revision = revision;
         self.observe_store_revision(revision);
         self.recent_batches.clear();
 
-        for slot in self.occupied_slots() {
+        for slot in slots {
             if let WatcherPhase::Synced { .. } = self.watcher(slot).phase
                 && self.watcher(slot).next_revision <= revision
             {
-                self.detach_watcher(slot);
-                let watcher = self.watcher_mut(slot);
-                watcher.next_revision = watcher.next_revision.max(next_revision);
-                self.assign_watcher_phase(slot, host);
+                self.start_lagging(slot, next_revision, host);
             }
         }
         self.process_ready_progress_requests(host);
     }
 
+    /// Makes a synced watcher catch up from `revision`, or from its start if that is later.
+    fn start_lagging(&mut self, slot: u32, revision: i64, host: &mut dyn WatchHost) {
+        self.detach_watcher(slot);
+        let watcher = self.watcher_mut(slot);
+        watcher.next_revision = watcher.next_revision.max(revision);
+        self.assign_watcher_phase(slot, host);
+    }
+
     /// Reports a compaction. Watchers that still need a revision below `revision` are canceled
-    /// (semantics 6.5).
+    /// (semantics 6.5), unless a history read is under way, which may still return it.
     pub fn on_compaction(&mut self, revision: i64, host: &mut dyn WatchHost) {
         self.compact_revision = self.compact_revision.max(revision);
         for slot in self.occupied_slots() {
             let watcher = self.watcher(slot);
-            let is_lagging = matches!(
-                watcher.phase,
-                WatcherPhase::Unsynced | WatcherPhase::Blocked | WatcherPhase::CatchingUp
-            );
-            if is_lagging && watcher.next_revision < self.compact_revision {
+            let needs_read =
+                matches!(watcher.phase, WatcherPhase::Unsynced | WatcherPhase::Blocked);
+            if needs_read && watcher.next_revision < self.compact_revision {
                 self.cancel_compacted_watcher(slot, host);
             }
         }
@@ -555,16 +591,18 @@ impl WatchHub {
             {
                 Ok(Some(events)) => events,
                 Ok(None) => continue,
-                Err(error) => {
+                Err(EncodeFailure::BatchTooLarge) => {
+                    self.start_lagging(slot, revision, host);
+                    continue;
+                }
+                Err(EncodeFailure::Unreadable(error)) => {
                     let body = WatchResponseBody::Failed(error.to_string().into());
                     self.cancel_watcher(slot, self.revision, body, host);
                     continue;
                 }
             };
             if !self.send_events(slot, revision, events, host) {
-                self.detach_watcher(slot);
-                self.watcher_mut(slot).next_revision = revision;
-                self.assign_watcher_phase(slot, host);
+                self.start_lagging(slot, revision, host);
             }
         }
 
@@ -811,7 +849,7 @@ impl EncodedEventCache {
         matching_events: &EventPositions,
         batches: &mut [SharedEventBatch],
         host: &mut dyn WatchHost,
-    ) -> Result<Option<SelectedEvents>, PrevKvError> {
+    ) -> Result<Option<SelectedEvents>, EncodeFailure> {
         if let Some((_, events)) = self.entries.iter().rev().find(|(key, _)| *key == selection) {
             return Ok(events.clone());
         }
@@ -824,11 +862,8 @@ impl EncodedEventCache {
         let mut last_revision = i64::MIN;
         for EventPosition { batch_index, event_index } in matching_events.iter() {
             let shared_batch = &mut batches[batch_index as usize];
-            let is_filtered_out = match shared_batch.batch.events[event_index as usize].kind {
-                EventKind::Put => selection.filters.no_put,
-                EventKind::Delete => selection.filters.no_delete,
-            };
-            if shared_batch.batch.revision >= selection.start_revision && !is_filtered_out {
+            let kind = shared_batch.batch.events[event_index as usize].kind;
+            if selection.includes(kind, shared_batch.batch.revision) {
                 first_revision = first_revision.min(shared_batch.batch.revision);
                 last_revision = shared_batch.batch.revision;
                 let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);

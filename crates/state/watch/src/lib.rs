@@ -74,7 +74,7 @@ mod response;
 mod tail;
 
 pub use event::{EventBatch, EventKind, PrevKvError, WatchEvent};
-pub use history::{HistoryChunk, HistoryError, HistoryRead, HistoryReadId};
+pub use history::{EventDemand, HistoryChunk, HistoryError, HistoryRead, HistoryReadId};
 pub use hub::{
     CreateWatcher, WatchCounts, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchStreamId,
     WatcherState,

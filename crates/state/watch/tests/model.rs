@@ -17,9 +17,9 @@ use mainstay_testing::gate_or_soak;
 use mainstay_types::KeyRange;
 use mainstay_types::SplitMix64;
 use mainstay_watch::{
-    CreateWatcher, EventBatch, EventKind, HistoryChunk, HistoryError, HistoryRead, PrevKvError,
-    WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseHeader,
-    WatchStreamId,
+    CreateWatcher, EventBatch, EventDemand, EventKind, HistoryChunk, HistoryError, HistoryRead,
+    PrevKvError, WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchReply,
+    WatchResponseHeader, WatchStreamId,
 };
 
 const KEYS: [&str; 6] = ["a", "a/1", "a/2", "b", "b/1", "c"];
@@ -105,13 +105,16 @@ impl ModelStore {
         }
         assert!(read.start_revision <= self.revision, "the hub must not read future revisions");
 
+        let mut demand_for = read.demand_lookup();
         let batches_max = 1 + rng.below(4) as usize;
         let mut batches = Vec::new();
         let mut next_revision = self.revision + 1;
         for batch in &self.batches {
-            let is_in_range = |event: &&WatchEvent| read.range.contains(&event.key);
+            let is_in_demand = |event: &&WatchEvent| {
+                demand_for(&event.key, event.kind, batch.revision) != EventDemand::Nothing
+            };
             let mut events: Vec<WatchEvent> =
-                batch.events.iter().filter(is_in_range).cloned().collect();
+                batch.events.iter().filter(is_in_demand).cloned().collect();
             if batch.revision < read.start_revision || events.is_empty() {
                 continue;
             }
@@ -122,7 +125,7 @@ impl ModelStore {
 
             for event in &mut events {
                 event.prev_kv = None;
-                if read.prev_kv_range.as_ref().is_some_and(|range| range.contains(&event.key))
+                if demand_for(&event.key, event.kind, batch.revision) == EventDemand::EventAndPrevKv
                     && batch.revision > self.compact_revision
                 {
                     let prev_kv = self.value_at(&event.key, batch.revision - 1);
@@ -314,6 +317,10 @@ impl HubSimulation {
 
     fn deliver_store_message(&mut self) {
         match self.in_flight_messages.pop_front() {
+            Some(StoreMessage::Batch(batch)) if self.rng.below(10) == 0 => {
+                let keys: Vec<_> = batch.events.iter().map(|event| event.key.clone()).collect();
+                self.hub.publish_keys(batch.revision, &keys, &mut self.host);
+            }
             Some(StoreMessage::Batch(batch)) => self.hub.publish(batch, &mut self.host),
             Some(StoreMessage::Compacted(revision)) => {
                 self.hub.on_compaction(revision, &mut self.host)

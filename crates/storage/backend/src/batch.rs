@@ -58,6 +58,24 @@ impl Batch {
         self.key_rows.push(row);
     }
 
+    /// Sets all rows that the entry adds to the `key` bucket, without copying the list.
+    ///
+    /// # Panics
+    /// Panics if the batch already has such rows, or unless the revisions are strictly increasing.
+    pub fn set_key_rows(&mut self, rows: Vec<KeyRow>) {
+        assert!(self.key_rows.is_empty(), "an entry has at most one transaction");
+        assert!(
+            rows.is_sorted_by(|row, next_row| row.revision < next_row.revision),
+            "revisions must be strictly increasing"
+        );
+        self.key_rows = rows;
+    }
+
+    /// Returns the rows that the entry adds to the `key` bucket.
+    pub fn key_rows(&self) -> &[KeyRow] {
+        &self.key_rows
+    }
+
     /// Deletes a row of the `key` bucket, for compaction.
     pub fn delete_revision(&mut self, revision: Revision, tombstone: bool) {
         let key = crate::encode_revision(revision, tombstone);

@@ -5,7 +5,7 @@ use mainstay_types::Revision;
 use prost::encoding::encode_varint;
 
 /// Length of an encoded revision in bytes, excluding the one-byte tombstone marker.
-const REVISION_BYTES: usize = 17;
+pub(crate) const REVISION_BYTES: usize = 17;
 
 /// A key in the `key` bucket that is not an encoded revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,13 +19,16 @@ pub struct InvalidRevisionKey {
 /// both numbers in big-endian order. The key of a tombstone has an additional `t` at the end.
 pub fn encode_revision(revision: Revision, is_tombstone: bool) -> Bytes {
     let mut out = BytesMut::with_capacity(REVISION_BYTES + 1);
-    out.put_i64(revision.main);
-    out.put_u8(b'_');
-    out.put_i64(revision.sub);
+    append_revision(&mut out, revision, is_tombstone);
+    out.freeze()
+}
+
+/// Like [`encode_revision`], but appends to `out`.
+pub(crate) fn append_revision(out: &mut BytesMut, revision: Revision, is_tombstone: bool) {
+    out.put_slice(&revision_key(revision));
     if is_tombstone {
         out.put_u8(b't');
     }
-    out.freeze()
 }
 
 /// Like [`encode_revision`] for a row that is not a tombstone, but does not allocate.
@@ -115,6 +118,32 @@ pub fn encode_key_value(kv: &KeyValueRef<'_>) -> Bytes {
     put_bytes_field(&mut out, 0x2a, kv.value);
     put_varint_field(&mut out, 0x30, kv.lease);
     out.freeze()
+}
+
+/// Encodes the rows of deleted keys into shared buffers. For a large deletion, one allocation per
+/// row would take more memory than the rows themselves.
+#[derive(Debug, Default)]
+pub struct TombstoneEncoder {
+    buffer: BytesMut,
+    encoded_bytes: usize,
+}
+
+impl TombstoneEncoder {
+    /// Returns an encoded `KeyValue` that contains only `key`.
+    pub fn encode(&mut self, key: &[u8]) -> Bytes {
+        const FIELD_HEADER_BYTES_MAX: usize = 11;
+        const SPARE_BYTES_MAX: usize = 64 << 10;
+
+        let row_len_max = FIELD_HEADER_BYTES_MAX + key.len();
+        if self.buffer.capacity() < row_len_max {
+            let spare_bytes = self.encoded_bytes.min(SPARE_BYTES_MAX);
+            self.buffer = BytesMut::with_capacity(row_len_max.max(spare_bytes));
+        }
+
+        put_bytes_field(&mut self.buffer, 0x0a, key);
+        self.encoded_bytes += self.buffer.len();
+        self.buffer.split().freeze()
+    }
 }
 
 fn put_bytes_field(out: &mut BytesMut, tag: u8, bytes: &[u8]) {

@@ -50,8 +50,8 @@ mod view;
 pub use batch::{Batch, KeyRow};
 pub use bucket::{Bucket, meta};
 pub use codec::{
-    InvalidRevisionKey, KeyValueRef, decode_revision, encode_key_value, encode_revision,
-    revision_key,
+    InvalidRevisionKey, KeyValueRef, TombstoneEncoder, decode_revision, encode_key_value,
+    encode_revision, revision_key,
 };
 pub use hash::hash_buckets;
 pub use mainstay_bolt as bolt;

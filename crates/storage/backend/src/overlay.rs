@@ -36,6 +36,10 @@ impl RowChunk {
         rows[index..].iter().take(max_rows).cloned().collect()
     }
 
+    pub(crate) fn row_count(&self) -> usize {
+        self.rows.read().len()
+    }
+
     pub(crate) fn for_each_row(&self, mut visit: impl FnMut(&KeyRow)) {
         for row in self.rows.read().iter() {
             visit(row);
@@ -67,7 +71,7 @@ impl Overlay {
         &self.chunks[end_index.saturating_sub(1)..]
     }
 
-    /// Appends rows to the last chunk if it is open and not full, and to a new chunk otherwise.
+    /// Appends rows to the last chunk if it is open and they fit, and to a new chunk otherwise.
     pub(crate) fn append(&mut self, rows: Vec<KeyRow>, is_last_chunk_open: bool) {
         let Some(first_revision) = rows.first().map(|row| row.revision) else { return };
 
@@ -77,7 +81,7 @@ impl Overlay {
                 chunk_rows.last().is_none_or(|row| row.revision < first_revision),
                 "revisions must be strictly increasing"
             );
-            if chunk_rows.len() < ROWS_PER_CHUNK {
+            if chunk_rows.len() + rows.len() <= ROWS_PER_CHUNK {
                 chunk_rows.extend(rows);
                 return;
             }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstay_bolt::{Bolt, BoltOptions, BoltReader, DamageCallback, Lineage, WriteBatch};
 use mainstay_env::Disk;
 use mainstay_failpoints::fail_point;
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::batch::{Batch, RowMutation};
 use crate::bucket::{Bucket, meta};
-use crate::codec::{InvalidRevisionKey, decode_revision, encode_revision};
+use crate::codec::{InvalidRevisionKey, REVISION_BYTES, append_revision, decode_revision};
 use crate::overlay::{Overlay, RowChunk};
 use crate::view::BackendView;
 
@@ -591,10 +591,13 @@ fn create_missing_buckets(bolt: &mut Bolt) -> Result<(), BackendError> {
 /// Converts the buffered writes and their applied index to a single bolt transaction.
 fn build_write_batch(writes: &PendingWrites) -> WriteBatch {
     let mut batch = WriteBatch::new();
+    let row_count = writes.chunks.iter().map(|chunk| chunk.row_count()).sum();
+    batch.reserve(Bucket::Key.name(), row_count);
+    let mut keys = BytesMut::with_capacity(row_count * (REVISION_BYTES + 1));
     for chunk in &writes.chunks {
         chunk.for_each_row(|row| {
-            let key = encode_revision(row.revision, row.tombstone);
-            batch.put(Bucket::Key.name(), key, row.value.clone());
+            append_revision(&mut keys, row.revision, row.tombstone);
+            batch.put(Bucket::Key.name(), keys.split().freeze(), row.value.clone());
         });
     }
 

@@ -72,6 +72,13 @@ impl WriteBatch {
         Self::default()
     }
 
+    /// Allocates space for `count` more changes to the top-level bucket `bucket`.
+    pub fn reserve(&mut self, bucket: &[u8], count: usize) {
+        if count > 0 {
+            self.bucket_ops_mut(bucket).ops.reserve_exact(count);
+        }
+    }
+
     /// Sets `key` to `value` in the top-level bucket `bucket`.
     pub fn put(&mut self, bucket: &[u8], key: Bytes, value: Bytes) {
         self.push(bucket, KeyOp { key, change: KeyChange::Put(value) });

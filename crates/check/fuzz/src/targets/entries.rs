@@ -166,7 +166,7 @@ pub(crate) fn hash_apply_result(
                 }
                 Err(error) => outcome.add_text(&error.to_string()),
             }
-            outcome.add_magnitude(applied_entry.events.len());
+            outcome.add_magnitude(applied_entry.events().len());
             outcome.add_magnitude(applied_entry.lease_changes.len());
         }
         Err(stop_error) => outcome.add_text(&stop_error.reason.to_string()),

@@ -231,7 +231,6 @@ impl RuntimeHooks for RuntimeObserver {
             Tunable::RoundIntervalMicros => rng.below(self.replication_interval_max + 1),
             Tunable::OutboxResponses => 1,
             Tunable::WatchQueueBytes => WATCH_QUEUE_BYTES,
-            Tunable::WatchResponseBytes => [400, 4_000, default_value][rng.below(3) as usize],
             Tunable::SmallWatchResponseBytes => rng.below(400),
             Tunable::WatchInputs
                 if self.threads_holding_locks.lock().contains(&PartName::Watch) =>

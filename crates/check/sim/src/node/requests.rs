@@ -6,7 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use mainstay_env::{Clock as _, Rng as _};
-use mainstay_member_runtime::{MemberHandle, RequestError, RequestField, WatchCommand};
+use mainstay_limits::ClientLimits;
+use mainstay_limits::memory::{ClientBudget, MemoryBudget};
+use mainstay_member_runtime::{
+    MemberHandle, RequestError, RequestField, WatchClient, WatchCommand,
+};
 use mainstay_mvcc::MvccError;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{LeaseId, MemberId};
@@ -246,7 +250,13 @@ impl RunningNode {
         create: CreateWatcher,
     ) -> WatchStreamId {
         let id = WatchStreamId(ctx.next_id());
-        let stream = self.handle().watch_stream(None);
+        // With a small limit, a response has to wait until the client has read the previous one.
+        let memory_limit = [64, 400, 1 << 30][(id.0 % 3) as usize];
+        let budget = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), memory_limit));
+        let memory = ClientBudget::new(&budget, "");
+        let client = WatchClient { name: None, memory, needs_copies: false };
+
+        let stream = self.handle().watch_stream(client);
         stream.send(WatchCommand::Create(create));
         self.streams.insert(id, stream);
         self.schedule_threads(ctx);

@@ -33,11 +33,13 @@ use arc_swap::{ArcSwap, Guard};
 use mainstay_apply::{Alarms, AuthStore, StateMachine};
 use mainstay_lease::LeaseTable;
 use mainstay_membership::Membership;
-use mainstay_mvcc::View;
+use mainstay_mvcc::{MvccError, View};
 use mainstay_types::{ETCD_VERSION, Index, Version};
-use mainstay_watch::EventBatch;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use crate::watch::RevisionChanges;
+use crate::watch::history::{HistorySource, HistoryView};
 
 /// The latest published version of each part of the replicated state.
 ///
@@ -239,11 +241,11 @@ impl PublishedState {
     /// Passes `batches`, which are in order of revision, to `send`. Their view must be published.
     pub(super) fn publish_events(
         &self,
-        batches: Vec<Arc<EventBatch>>,
-        send: impl Fn(Arc<EventBatch>),
+        batches: Vec<RevisionChanges>,
+        send: impl Fn(RevisionChanges),
     ) {
         let Some(newest_batch) = batches.last() else { return };
-        let event_revision = newest_batch.revision;
+        let event_revision = newest_batch.revision();
         let view_revision = self.view().revision();
         assert!(
             event_revision <= view_revision,
@@ -263,5 +265,19 @@ impl PublishedState {
             "the applied index never decreases, but {index} follows {old_index}"
         );
         self.applied_index.store(index.0, Ordering::Release);
+    }
+}
+
+impl HistorySource for PublishedState {
+    fn revision(&self) -> i64 {
+        self.view().revision()
+    }
+
+    fn compact_revision(&self) -> i64 {
+        self.view().compact_revision()
+    }
+
+    fn load_view(&self) -> Result<Arc<dyn HistoryView>, MvccError> {
+        Ok(self.owned_view())
     }
 }

@@ -3,66 +3,34 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_mvcc::{EventHistory, HistoricalEvent, MvccError};
-use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
-use mainstay_watch::{EventBatch, EventKind, HistoryChunk, HistoryError, HistoryRead, WatchEvent};
+use mainstay_mvcc::{MvccError, MvccEvent, View};
+use mainstay_types::limits::{ITEM_OVERHEAD_BYTES, WATCH_CATCHUP_BYTES_MAX};
+use mainstay_watch::{EventBatch, EventDemand, EventKind, HistoryChunk, HistoryRead, WatchEvent};
 
-use crate::apply::published_state::PublishedState;
+/// Number of rows after which a read stops at the next revision, whether or not they are watched.
+const SCANNED_ROWS_MAX: usize = 50_000;
+/// The memory that a read may use without a reservation. Only a single revision can need more.
+pub(super) const UNRESERVED_BYTES_MAX: usize = 4 * WATCH_CATCHUP_BYTES_MAX;
 
-/// Limits the total size of the previous values read for one revision. A single range deletion can
-/// make them as large as the database, and they are read before the response reserves memory.
-#[derive(Clone, Copy)]
-pub(crate) struct PrevValueLimiter {
-    max_bytes: usize,
-    revision: i64,
-    bytes: usize,
-}
-
-/// The previous values of one revision exceed the limit, which is given in bytes.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "mainstay: the previous values of one revision exceed {}, which the memory limit allows \
-     (--limits=memory-bytes): watch without prev_kv, or from a later revision",
-    mainstay_types::format_bytes(*.0 as u64)
-)]
-pub(crate) struct PrevValuesTooLarge(usize);
-
-impl PrevValueLimiter {
-    pub(crate) fn new(max_bytes: usize) -> PrevValueLimiter {
-        PrevValueLimiter { max_bytes, revision: 0, bytes: 0 }
-    }
-
-    pub(crate) fn reset(&mut self) {
-        self.bytes = 0;
-    }
-
-    /// Adds `value` to the total for `revision`, and returns it unless that exceeds the limit.
-    pub(crate) fn add(
-        &mut self,
-        revision: i64,
-        value: Option<Bytes>,
-    ) -> Result<Option<Bytes>, PrevValuesTooLarge> {
-        if revision != self.revision {
-            self.revision = revision;
-            self.reset();
-        }
-
-        self.bytes += value.as_ref().map_or(0, |value| value.len() + ITEM_OVERHEAD_BYTES as usize);
-        if self.bytes > self.max_bytes {
-            Err(PrevValuesTooLarge(self.max_bytes))
-        } else {
-            Ok(value)
-        }
-    }
-}
-
-/// Reads from the latest published view. Calls may block on disk I/O.
-pub(crate) trait HistorySource: Send + Sync + 'static {
-    /// Returns the view's revision.
+/// The store, as the applier has published it.
+pub(crate) trait HistorySource: Send + Sync {
+    /// Returns the current revision, without blocking.
     fn revision(&self) -> i64;
 
-    /// Returns the view's compact revision; 0 or less when nothing was ever compacted.
+    /// Returns the compact revision; 0 or less when nothing was ever compacted.
     fn compact_revision(&self) -> i64;
+
+    /// Returns the latest view.
+    fn load_view(&self) -> Result<Arc<dyn HistoryView>, MvccError>;
+}
+
+/// Events in the order of their revisions.
+pub(crate) type EventIter<'a> = Box<dyn Iterator<Item = Result<MvccEvent, MvccError>> + 'a>;
+
+/// The store at one revision. Calls may block on disk I/O.
+pub(crate) trait HistoryView {
+    /// Returns the view's revision.
+    fn revision(&self) -> i64;
 
     /// Returns the encoded `mvccpb.KeyValue` of `key` at `revision`, or `None` when the key did not
     /// exist or the revision is compacted.
@@ -71,90 +39,114 @@ pub(crate) trait HistorySource: Send + Sync + 'static {
     /// Fails if the disk cannot be read or the data is damaged.
     fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError>;
 
-    /// Reads a chunk of history. Previous values are filled in for the keys in
-    /// `read.prev_kv_range`, except for events that create a key.
+    /// Returns the events from `revision` on.
     ///
     /// # Errors
-    /// Fails if the first revision is compacted, the disk cannot be read, or the previous values
-    /// exceed their limit.
-    fn read(
-        &self,
-        read: &HistoryRead,
-        limiter: PrevValueLimiter,
-    ) -> Result<HistoryChunk, HistoryError>;
+    /// Fails if the revision is compacted or the disk cannot be read.
+    fn events_from(&self, revision: i64) -> Result<EventIter<'_>, MvccError>;
 }
 
-/// Reads from the view that is published at the time of the call.
-impl HistorySource for PublishedState {
+impl HistoryView for View {
     fn revision(&self) -> i64 {
-        self.view().revision()
-    }
-
-    fn compact_revision(&self) -> i64 {
-        self.view().compact_revision()
+        View::revision(self)
     }
 
     fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
-        self.owned_view().get_encoded_at(key, revision)
+        self.get_encoded_at(key, revision)
     }
 
-    fn read(
-        &self,
-        read: &HistoryRead,
-        mut limiter: PrevValueLimiter,
-    ) -> Result<HistoryChunk, HistoryError> {
-        let view = self.owned_view();
-        let to_history_error = |error: MvccError| match error {
-            MvccError::Compacted => HistoryError::Compacted(view.compact_revision()),
-            error => HistoryError::Failed(error.to_string()),
-        };
-        let EventHistory { events, next_revision } = view
-            .history(&read.range, read.start_revision, read.revisions_max, read.bytes_max)
-            .map_err(to_history_error)?;
-
-        let read_prev_kv = |key: &[u8], revision| {
-            let value = view.get_encoded_at(key, revision).map_err(to_history_error)?;
-            limiter.add(revision, value).map_err(|error| HistoryError::Failed(error.to_string()))
-        };
-        let (batches, first_omitted_revision) = group_into_batches(events, read, read_prev_kv)?;
-        Ok(HistoryChunk {
-            batches: batches.into_iter().map(Arc::new).collect(),
-            next_revision: first_omitted_revision.unwrap_or(next_revision),
-            view_revision: view.revision(),
-        })
+    fn events_from(&self, revision: i64) -> Result<EventIter<'_>, MvccError> {
+        Ok(Box::new(self.history(revision)?))
     }
 }
 
-/// Groups events by revision and adds their previous values. If the result reaches the byte limit
-/// of `read`, stops at a revision boundary and also returns the first omitted revision.
-pub(super) fn group_into_batches(
-    events: Vec<HistoricalEvent>,
+/// The result of [`read_chunk`].
+pub(super) enum ChunkOutcome {
+    Complete(HistoryChunk),
+    /// The first revision needs this many bytes of memory.
+    NeedsMemory(usize),
+}
+
+pub(super) fn event_kind(event: &MvccEvent) -> EventKind {
+    if event.deleted { EventKind::Delete } else { EventKind::Put }
+}
+
+/// Reads as many complete revisions as `read` allows, and as fit in `memory_bytes_max` together
+/// with the encoded copy that the hub will make.
+pub(super) fn read_chunk(
+    view: &dyn HistoryView,
     read: &HistoryRead,
-    mut read_prev_kv: impl FnMut(&[u8], i64) -> Result<Option<Bytes>, HistoryError>,
-) -> Result<(Vec<EventBatch>, Option<i64>), HistoryError> {
+    memory_bytes_max: usize,
+) -> Result<ChunkOutcome, MvccError> {
+    let mut demand_for = read.demand_lookup();
     let mut batches = Vec::<EventBatch>::new();
-    let mut total_bytes = 0;
-    for past_event in events {
-        let revision = past_event.revision.main;
-        if total_bytes >= read.bytes_max
-            && batches.last().is_some_and(|batch| batch.revision != revision)
-        {
-            return Ok((batches, Some(revision)));
-        }
+    let mut next_revision = view.revision() + 1;
+    let mut last_revision = 0;
+    let mut event_bytes = 0;
+    let mut memory_bytes = 0;
 
-        let kind = if past_event.deleted { EventKind::Delete } else { EventKind::Put };
-        let mut event = WatchEvent { kind, key: past_event.key, kv: past_event.kv, prev_kv: None };
-        let needs_prev_value =
-            read.prev_kv_range.as_ref().is_some_and(|range| range.contains(&event.key));
-        if needs_prev_value && !event.is_create() {
-            event.prev_kv = read_prev_kv(&event.key, revision - 1)?;
+    for (scanned_rows, stored_event) in view.events_from(read.start_revision)?.enumerate() {
+        let stored_event = stored_event?;
+        let revision = stored_event.revision.main;
+        let is_full = scanned_rows >= SCANNED_ROWS_MAX
+            || batches.len() >= read.revisions_max
+            || event_bytes >= read.bytes_max
+            || memory_bytes > memory_bytes_max;
+        if is_full && revision != last_revision {
+            next_revision = revision;
+            break;
         }
+        last_revision = revision;
 
-        total_bytes += event.memory_bytes();
+        let demand = demand_for(&stored_event.key, event_kind(&stored_event), revision);
+        if demand == EventDemand::Nothing {
+            continue;
+        }
+        let event = load_event(view, &stored_event, demand)?;
+        event_bytes += event.memory_bytes();
+        memory_bytes += 2 * (event.memory_bytes() + event.key.len()) + ITEM_OVERHEAD_BYTES as usize;
+
+        if memory_bytes > memory_bytes_max {
+            batches.pop_if(|batch| batch.revision == revision);
+            if batches.is_empty() {
+                // Only add up the size of the rest of the revision.
+                continue;
+            }
+            next_revision = revision;
+            break;
+        }
         match batches.last_mut() {
             Some(batch) if batch.revision == revision => batch.events.push(event),
             _ => batches.push(EventBatch { revision, events: vec![event] }),
         }
     }
-    Ok((batches, None))
+
+    if batches.is_empty() && memory_bytes > memory_bytes_max {
+        return Ok(ChunkOutcome::NeedsMemory(memory_bytes));
+    }
+    let batches = batches.into_iter().map(Arc::new).collect();
+    Ok(ChunkOutcome::Complete(HistoryChunk {
+        batches,
+        next_revision,
+        view_revision: view.revision(),
+    }))
+}
+
+/// Copies an event and, on demand, its previous value, so that they keep no pages in memory.
+fn load_event(
+    view: &dyn HistoryView,
+    stored_event: &MvccEvent,
+    demand: EventDemand,
+) -> Result<WatchEvent, MvccError> {
+    let mut event = WatchEvent {
+        kind: event_kind(stored_event),
+        key: Bytes::copy_from_slice(&stored_event.key),
+        kv: Bytes::copy_from_slice(&stored_event.kv()),
+        prev_kv: None,
+    };
+    if demand == EventDemand::EventAndPrevKv && !event.is_create() {
+        let prev_kv = view.read_kv_at(&event.key, stored_event.revision.main - 1)?;
+        event.prev_kv = prev_kv.as_deref().map(Bytes::copy_from_slice);
+    }
+    Ok(event)
 }

@@ -6,24 +6,25 @@
 use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
-use mainstay_types::limits::{WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX};
+use mainstay_types::limits::{
+    SMALL_RESERVATION_BYTES_MAX, WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX,
+};
 use mainstay_watch::{WatchReply, WatchResponseBody};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::response_memory::WatchClient;
 use crate::replies::mailbox::Mailbox;
-use crate::threads::queue_counter::QueueCounter;
+
+/// An outbox holds at most the free memory divided by this. Its watchers can read further events
+/// from history, so the backlog of frozen clients need not cause memory pressure.
+const FREE_MEMORY_DIVISOR: usize = 16;
 
 pub(super) struct Outbox {
     /// Maximum number of queued responses, in addition to two per watcher.
     responses_max: usize,
     state: Mutex<OutboxState>,
-    /// Size of the undelivered responses of all streams, including those buffered by their tasks.
-    total_bytes: Arc<QueueCounter>,
-    total_bytes_max: usize,
     /// The mailbox of the thread that runs the stream's task, if it has one.
     mailbox: Option<Arc<Mailbox>>,
     pub(super) client: WatchClient,
@@ -46,45 +47,38 @@ struct OutboxState {
 
 impl Outbox {
     pub(super) fn new(
-        total_bytes: Arc<QueueCounter>,
-        total_bytes_max: usize,
         responses_max: usize,
         mailbox: Option<Arc<Mailbox>>,
         client: WatchClient,
     ) -> Outbox {
-        Outbox {
-            responses_max,
-            state: Mutex::default(),
-            total_bytes,
-            total_bytes_max,
-            mailbox,
-            client,
-        }
+        Outbox { responses_max, state: Mutex::default(), mailbox, client }
     }
 
     /// Returns whether to reject responses. An empty outbox always accepts one, because the hub is
     /// notified of free space only after a response was taken out.
     fn is_full(&self, state: &OutboxState) -> bool {
+        if state.queue.is_empty() {
+            return false;
+        }
+
+        // Memory for a copy is promised as long as its response is queued.
+        let bytes_max = if self.client.needs_copies {
+            SMALL_RESERVATION_BYTES_MAX
+        } else {
+            WATCH_OUTBOX_BYTES_MAX
+        };
+        let free_bytes = self.client.memory.budget().free_bytes();
         state.queue.len() >= self.responses_max + 2 * state.watcher_count
-            || state.bytes >= WATCH_OUTBOX_BYTES_MAX
-            || (!state.queue.is_empty()
-                && self.total_bytes.load(Ordering::Relaxed) >= self.total_bytes_max)
+            || state.bytes >= bytes_max.min(free_bytes / FREE_MEMORY_DIVISOR)
     }
 
     fn enqueue_and_wake(&self, mut state: MutexGuard<'_, OutboxState>, response: WatchReply) {
-        let response_bytes = response.outbox_bytes();
-        state.bytes += response_bytes;
-        self.total_bytes.add(response_bytes, Ordering::Relaxed);
+        state.bytes += response.outbox_bytes();
         state.queue.push_back(response);
 
         let waker = state.waker.take();
         drop(state);
         self.wake(waker);
-    }
-
-    /// Subtracts the size of delivered or discarded responses from the total of all streams.
-    pub(super) fn release_bytes<'r>(&self, responses: impl Iterator<Item = &'r WatchReply>) {
-        self.total_bytes.subtract(responses.map(WatchReply::outbox_bytes).sum(), Ordering::Relaxed);
     }
 
     fn wake(&self, waker: Option<Waker>) {
@@ -180,12 +174,6 @@ impl OutboxState {
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             self.waker = Some(cx.waker().clone());
         }
-    }
-}
-
-impl Drop for Outbox {
-    fn drop(&mut self) {
-        self.total_bytes.subtract(self.state.get_mut().bytes, Ordering::Relaxed);
     }
 }
 

@@ -4,82 +4,104 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::JoinHandle;
 
-use mainstay_mvcc::MvccError;
+use mainstay_backend::KeyRow;
+use mainstay_limits::ClientLimits;
 use mainstay_proto::Message as _;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
-use mainstay_types::KeyRange;
 use mainstay_types::limits::{
-    WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_OUTBOXES_BYTES_MAX,
-    WATCH_QUEUE_BYTES_MAX,
+    WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX,
 };
-use mainstay_watch::{EventKind, WatchEvent, WatchFilters, WatchResponseBody, WatchResponseHeader};
+use mainstay_types::{KeyRange, Revision};
+use mainstay_watch::{WatchFilters, WatchResponseBody, WatchResponseHeader};
 use parking_lot::Mutex;
 
+use super::history::{EventIter, HistoryView};
 use super::*;
 use crate::threads::part;
 
-/// A store in which each revision writes one key, cycling through `k0` to `k9`.
+const MIB: usize = 1 << 20;
+
+/// A store that keeps a list of its events.
 #[derive(Default)]
 struct FakeStore {
-    batches: Mutex<Vec<Arc<EventBatch>>>,
-}
-
-impl FakeStore {
-    fn write(&self) -> Arc<EventBatch> {
-        self.write_value(Bytes::new())
-    }
-
-    fn write_value(&self, value: Bytes) -> Arc<EventBatch> {
-        let mut batches = self.batches.lock();
-        let revision = batches.len() as i64 + 2;
-        let key = Bytes::from(format!("k{}", revision % 10));
-        let kv = mvccpb::KeyValue {
-            key: key.clone(),
-            create_revision: revision % 10 + 10,
-            mod_revision: revision,
-            value,
-            ..Default::default()
-        };
-        let kv = Bytes::from(kv.encode_to_vec());
-
-        let events = vec![WatchEvent { kind: EventKind::Put, key, kv, prev_kv: None }];
-        let batch = Arc::new(EventBatch { revision, events });
-        batches.push(batch.clone());
-        batch
-    }
+    events: Mutex<Vec<MvccEvent>>,
 }
 
 impl HistorySource for FakeStore {
     fn revision(&self) -> i64 {
-        self.batches.lock().len() as i64 + 1
+        self.events.lock().last().map_or(1, |event| event.revision.main)
     }
 
     fn compact_revision(&self) -> i64 {
         -1
     }
 
-    fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
-        let batches = self.batches.lock();
-        let mut earlier_batches = batches.iter().rev().filter(|batch| batch.revision <= revision);
-        let latest_write = earlier_batches.find(|batch| batch.events[0].key == key);
-        Ok(latest_write.map(|batch| batch.events[0].kv.clone()))
+    fn load_view(&self) -> Result<Arc<dyn HistoryView>, MvccError> {
+        Ok(Arc::new(FakeView(self.events.lock().clone())))
+    }
+}
+
+impl FakeStore {
+    fn write(&self) -> RevisionChanges {
+        self.write_value(Bytes::new())
     }
 
-    fn read(&self, read: &HistoryRead, _: PrevValueLimiter) -> Result<HistoryChunk, HistoryError> {
-        let batches = self.batches.lock();
-        let current_revision = batches.len() as i64 + 1;
-        let matches_read = |batch: &&Arc<EventBatch>| {
-            batch.revision >= read.start_revision && read.range.contains(&batch.events[0].key)
-        };
-        let mut batches: Vec<_> =
-            batches.iter().filter(matches_read).take(read.revisions_max + 1).cloned().collect();
+    /// Writes one key, cycling through `k0` to `k9`.
+    fn write_value(&self, value: Bytes) -> RevisionChanges {
+        let revision = self.revision() + 1;
+        let event = self.change([format!("k{}", revision % 10)], Some(value)).remove(0);
+        let event =
+            WatchEvent { kind: event_kind(&event), kv: event.kv(), key: event.key, prev_kv: None };
+        RevisionChanges::Events(Arc::new(EventBatch { revision, events: vec![event] }))
+    }
 
-        let mut next_revision = current_revision + 1;
-        if batches.len() > read.revisions_max {
-            next_revision = batches.pop().unwrap().revision;
+    /// Puts `keys` in one revision, or deletes them if there is no value.
+    fn change(
+        &self,
+        keys: impl IntoIterator<Item = String>,
+        value: Option<Bytes>,
+    ) -> Vec<MvccEvent> {
+        let mod_revision = self.revision() + 1;
+        let mut events = Vec::new();
+        for (sub, key) in (0..).zip(keys) {
+            let kv = mvccpb::KeyValue {
+                key: key.into(),
+                mod_revision,
+                value: value.clone().unwrap_or_default(),
+                ..Default::default()
+            };
+            let revision = Revision::new(mod_revision, sub);
+            let row =
+                KeyRow { revision, tombstone: value.is_none(), value: kv.encode_to_vec().into() };
+            events.push(MvccEvent::from_row(row).unwrap());
         }
-        Ok(HistoryChunk { batches, next_revision, view_revision: current_revision })
+        self.events.lock().extend_from_slice(&events);
+        events
     }
+}
+
+/// A copy of the events of a [`FakeStore`].
+struct FakeView(Vec<MvccEvent>);
+
+impl HistoryView for FakeView {
+    fn revision(&self) -> i64 {
+        self.0.last().map_or(1, |event| event.revision.main)
+    }
+
+    fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
+        let is_match = |event: &&MvccEvent| event.revision.main <= revision && event.key == key;
+        Ok(self.0.iter().rfind(is_match).map(MvccEvent::kv))
+    }
+
+    fn events_from(&self, revision: i64) -> Result<EventIter<'_>, MvccError> {
+        let first_index = self.0.partition_point(|event| event.revision.main < revision);
+        Ok(Box::new(self.0[first_index..].iter().cloned().map(Ok)))
+    }
+}
+
+fn open_stream(handle: &WatchHandle) -> WatchStream {
+    let memory = ClientBudget::new(handle.inner.common_budget.budget(), "");
+    handle.open_stream(WatchClient { name: None, memory, needs_copies: false })
 }
 
 pub(super) struct FrozenClock;
@@ -137,6 +159,14 @@ struct WatchWorkers {
 }
 
 impl WatchWorkers {
+    /// Runs both workers for more turns than any test needs to become idle.
+    fn settle(&mut self) {
+        for _ in 0..50 {
+            self.watch.turn();
+            self.history.turn();
+        }
+    }
+
     fn spawn_threads(self) -> [JoinHandle<()>; 2] {
         [spawn_worker(Box::new(self.watch)), spawn_worker(Box::new(self.history))]
     }
@@ -156,8 +186,7 @@ fn set_up_without_threads() -> (WatchFixture, WatchWorkers) {
         progress_interval: Duration::from_secs(600),
         seed: 1,
         hooks: Arc::new(()),
-        limits: ByteLimits::default(),
-        client_limits: ClientLimits::for_tests(),
+        memory: Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), 64 * MIB)),
     };
 
     let (handle, watch, history) = new(deps);
@@ -206,7 +235,7 @@ fn read_revisions_until(stream: &mut WatchStream, last_revision: i64) -> Vec<i64
 fn slow_watch_stream_receives_all_events() {
     let (WatchFixture { store, stats, handle }, workers) = set_up_without_threads();
     let threads = workers.spawn_threads();
-    let mut stream = handle.open_stream(None);
+    let mut stream = open_stream(&handle);
     stream.send(create_watcher_command("k", "l", 0));
     assert_eq!(next_response(&mut stream).unwrap().body, WatchResponseBody::Created);
 
@@ -225,7 +254,7 @@ fn slow_watch_stream_receives_all_events() {
     for thread in threads {
         thread.join().unwrap();
     }
-    assert_eq!(next_response(&mut handle.open_stream(None)), None, "opened after shutdown");
+    assert_eq!(next_response(&mut open_stream(&handle)), None, "opened after shutdown");
 }
 
 #[test]
@@ -235,7 +264,7 @@ fn events_published_without_streams_are_read_from_history() {
         handle.publish(store.write());
     }
 
-    let mut stream = handle.open_stream(None);
+    let mut stream = open_stream(&handle);
     stream.send(create_watcher_command("k3", "", 1_500));
     stream.send(WatchCommand::Progress);
     let revisions = read_revisions_until(&mut stream, 2_993);
@@ -266,7 +295,7 @@ fn events_published_without_streams_are_read_from_history() {
 #[test]
 fn watcher_receives_exactly_the_revisions_after_its_creation() {
     let WatchFixture { store, handle, .. } = set_up_with_threads();
-    let mut stream = handle.open_stream(None);
+    let mut stream = open_stream(&handle);
     let visible_batch = store.write();
     stream.send(create_watcher_command("k", "l", 0));
     let response = next_response(&mut stream).unwrap();
@@ -290,7 +319,7 @@ fn fast_and_slow_watchers_receive_all_events_during_concurrent_writes() {
 
     std::thread::scope(|scope| {
         for reader_index in 0..4 {
-            let mut stream = handle.open_stream(None);
+            let mut stream = open_stream(&handle);
             let store = &store;
             scope.spawn(move || {
                 let start_revision = if reader_index == 0 { 1 } else { store.revision() + 1 };
@@ -318,7 +347,7 @@ fn fast_and_slow_watchers_receive_all_events_during_concurrent_writes() {
 #[test]
 fn event_is_delivered_to_each_of_1000_watch_streams() {
     let WatchFixture { store, handle, .. } = set_up_with_threads();
-    let mut streams: Vec<WatchStream> = (0..1_000).map(|_| handle.open_stream(None)).collect();
+    let mut streams: Vec<WatchStream> = (0..1_000).map(|_| open_stream(&handle)).collect();
     for stream in &mut streams {
         stream.send(create_watcher_command("k", "l", 0));
         assert_eq!(next_response(stream).unwrap().body, WatchResponseBody::Created);
@@ -337,7 +366,7 @@ fn outbox_limits_queued_responses_and_pending_commands() {
         memory: ClientBudget::new(&MemoryBudget::for_tests(), ""),
         needs_copies: false,
     };
-    let outbox = Outbox::new(Arc::default(), usize::MAX, WATCH_OUTBOX_RESPONSES_MAX, None, client);
+    let outbox = Outbox::new(WATCH_OUTBOX_RESPONSES_MAX, None, client);
     let mut cx = Context::from_waker(Waker::noop());
     let new_response = || WatchReply::refused(1, "no");
 
@@ -366,18 +395,15 @@ fn outbox_limits_queued_responses_and_pending_commands() {
 }
 
 #[test]
-fn outboxes_share_byte_limit_without_losing_events() {
+fn outboxes_shrink_under_pressure_without_losing_events() {
     let WatchFixture { store, stats, handle } = set_up_with_threads();
-    let outbox_bytes = Arc::clone(&handle.inner.state.outbox_bytes);
-    let mut streams = [handle.open_stream(None), handle.open_stream(None)];
+    let mut streams = [open_stream(&handle), open_stream(&handle)];
     for stream in &mut streams {
         stream.send(create_watcher_command("k", "l", 0));
         assert_eq!(next_response(stream).unwrap().body, WatchResponseBody::Created);
     }
-    assert_eq!(outbox_bytes.load(Ordering::Relaxed), 0, "delivered responses are not counted");
 
-    // Pretend that other streams have used up the shared limit.
-    outbox_bytes.add(WATCH_OUTBOXES_BYTES_MAX, Ordering::Relaxed);
+    let _index = handle.inner.common_budget.force_reserve(MemoryAccount::Index, 60 * MIB);
     for _ in 0..100 {
         handle.publish(store.write());
     }
@@ -386,12 +412,6 @@ fn outboxes_share_byte_limit_without_losing_events() {
     for stream in &mut streams {
         assert_eq!(read_revisions_until(stream, 101), (2..=101).collect::<Vec<_>>());
     }
-
-    handle.publish(store.write());
-    wait_until(|| stats.pending_events.get() == 2);
-    drop(streams);
-    wait_until(|| stats.watch_streams.get() == 0);
-    assert_eq!(outbox_bytes.load(Ordering::Relaxed), WATCH_OUTBOXES_BYTES_MAX);
 }
 
 fn drain_and_count_inputs(watch_loop: &WatchLoop) -> usize {
@@ -401,7 +421,7 @@ fn drain_and_count_inputs(watch_loop: &WatchLoop) -> usize {
 #[test]
 fn stalled_watch_hub_limits_queued_bytes_without_losing_events() {
     let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
-    let mut stream = handle.open_stream(None);
+    let mut stream = open_stream(&handle);
     stream.send(create_watcher_command("k", "l", 0));
     workers.watch.turn();
 
@@ -424,7 +444,7 @@ fn stalled_watch_hub_limits_queued_bytes_without_losing_events() {
 #[test]
 fn repeated_revision_and_compaction_notifications_queue_one_watch_input() {
     let (WatchFixture { handle, .. }, mut workers) = set_up_without_threads();
-    let _stream = handle.open_stream(None);
+    let _stream = open_stream(&handle);
     workers.watch.turn();
 
     for revision in 2..100 {
@@ -437,8 +457,8 @@ fn repeated_revision_and_compaction_notifications_queue_one_watch_input() {
 #[test]
 fn watch_hub_catches_up_with_store_despite_queued_commands() {
     let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
-    let stream = handle.open_stream(None);
-    handle.skip_to(store.write().revision);
+    let stream = open_stream(&handle);
+    handle.skip_to(store.write().revision());
     for _ in 0..2 * INPUTS_PER_BATCH {
         stream.send(WatchCommand::Progress);
     }
@@ -451,36 +471,114 @@ fn watch_hub_catches_up_with_store_despite_queued_commands() {
 fn command_of_closed_watch_stream_holds_memory_until_handled() {
     let (WatchFixture { handle, .. }, mut workers) = set_up_without_threads();
     let key: &'static str = "k".repeat(1 << 20).leak();
-    handle.open_stream(None).send(create_watcher_command(key, "", 0));
-    let reserved_bytes =
-        || handle.inner.internal_client.memory.reserved_bytes(MemoryAccount::Calls);
+    open_stream(&handle).send(create_watcher_command(key, "", 0));
+    let reserved_bytes = || handle.inner.common_budget.budget().used_bytes(MemoryAccount::Calls);
     assert!(reserved_bytes() > key.len());
 
     workers.watch.turn();
     assert_eq!(reserved_bytes(), 0);
 }
 
+/// Takes the queued responses, and returns the watch id and event count of each, except for those
+/// that confirm a creation.
+fn take_event_counts(stream: &mut WatchStream) -> Vec<(i64, usize)> {
+    let mut counts = Vec::new();
+    let mut cx = Context::from_waker(Waker::noop());
+    while let Poll::Ready(Some(response)) = stream.poll_next(&mut cx) {
+        if response.body != WatchResponseBody::Created {
+            counts.push((response.watch_id, response.events().len()));
+        }
+    }
+    counts
+}
+
+fn keys_below_k3(count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(|n| format!("k3/{n}"))
+}
+
 #[test]
 fn previous_values_count_towards_history_read_byte_limit() {
     let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
-    handle.skip_to(store.write().revision);
-    let stream = handle.open_stream(None);
-    stream.send(create_watcher_command("k3", "", 1));
-    workers.watch.turn();
-    let read = workers.history.reads.try_recv().expect("the watcher needs history");
+    store.change(keys_below_k3(4), Some(vec![0; MIB].into()));
+    let mut keys = keys_below_k3(4);
+    for count in [1, 2, 1] {
+        store.change(keys.by_ref().take(count), None);
+    }
+    handle.skip_to(store.revision());
 
-    let delete_event = |revision| mainstay_mvcc::HistoricalEvent {
-        deleted: true,
-        revision: mainstay_types::Revision::new(revision, 0),
-        key: "k3".into(),
-        kv: Bytes::new(),
-    };
-    let large_value = Bytes::from(vec![0; read.bytes_max / 2]);
-    let events = [2, 3, 3, 5, 6].map(delete_event).into();
-    let (batches, first_omitted_revision) =
-        history::group_into_batches(events, &read, |_, _| Ok(Some(large_value.clone()))).unwrap();
+    let mut stream = open_stream(&handle);
+    stream.send(create_watcher_command("k3", "k4", 3));
+    workers.settle();
+    let mut counts = take_event_counts(&mut stream);
+    workers.settle();
+    counts.extend(take_event_counts(&mut stream));
+    assert_eq!(counts, [(0, 3), (0, 1)], "a revision is never split");
+}
 
-    let batch_sizes: Vec<_> = batches.iter().map(|batch| batch.events.len()).collect();
-    assert_eq!(batch_sizes, [1, 2], "a revision is never split");
-    assert_eq!(first_omitted_revision, Some(5));
+/// Deletes `count` values of 1 MiB and then puts another key. Returns a stream on which watcher 0
+/// needs the deleted values, and watcher 1 needs the put.
+fn watch_past_deletion(fixture: &WatchFixture, count: usize) -> WatchStream {
+    let WatchFixture { store, handle, .. } = fixture;
+    store.change(keys_below_k3(count), Some(vec![0; MIB].into()));
+    store.change(keys_below_k3(count), None);
+    handle.skip_to(store.write().revision());
+
+    let stream = open_stream(handle);
+    stream.send(create_watcher_command("k3", "k4", 3));
+    stream.send(create_watcher_command("k4", "", 3));
+    stream
+}
+
+#[test]
+fn revision_too_large_for_memory_cancels_only_its_watcher() {
+    let (fixture, mut workers) = set_up_without_threads();
+    let mut stream = watch_past_deletion(&fixture, 30);
+    workers.settle();
+    assert_eq!(take_event_counts(&mut stream), [(0, 0), (1, 1)]);
+}
+
+#[test]
+fn large_revision_waits_for_memory_without_delaying_other_watchers() {
+    let (fixture, mut workers) = set_up_without_threads();
+    let budget = &fixture.handle.inner.common_budget;
+    let other_responses = budget.force_reserve(MemoryAccount::Responses, 20 * MIB);
+    let mut stream = watch_past_deletion(&fixture, 24);
+    workers.settle();
+    assert_eq!(take_event_counts(&mut stream), [(1, 1)]);
+
+    drop(other_responses);
+    workers.settle();
+    assert_eq!(take_event_counts(&mut stream), [(0, 24)]);
+}
+
+#[test]
+fn large_deletion_is_queued_as_keys_and_delivered_in_one_response() {
+    let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
+    let mut stream = open_stream(&handle);
+    stream.send(create_watcher_command("k", "l", 0));
+    workers.settle();
+
+    let events = store.change(keys_below_k3(40_000), None);
+    handle.publish(handle.collect_changes(events.into_iter()).unwrap());
+    assert_eq!(handle.queued_bytes(), 40_000 * size_of::<Bytes>());
+    workers.settle();
+    assert_eq!(take_event_counts(&mut stream), [(0, 40_000)]);
+}
+
+#[test]
+fn frozen_watchers_do_not_delay_healthy_watcher() {
+    let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
+    let mut streams: Vec<_> = (0..100).map(|_| open_stream(&handle)).collect();
+    for stream in &streams {
+        stream.send(create_watcher_command("k", "l", 0));
+    }
+    workers.settle();
+
+    for _ in 0..10 {
+        for _ in 0..2 {
+            handle.publish(store.write_value(vec![0; MIB].into()));
+        }
+        workers.watch.turn();
+        assert_eq!(take_event_counts(&mut streams[99]), [(0, 1), (0, 1)]);
+    }
 }

@@ -259,7 +259,7 @@ fn apply_enforces_key_permissions_and_auth_revision() {
         raft_put_request(put_request("b")),
     );
     assert_eq!(stale_result.outcome, Err(AuthError::OldRevision.into()));
-    assert!(stale_result.batch.unwrap().is_empty() && stale_result.events.is_empty());
+    assert!(stale_result.batch.unwrap().is_empty());
 }
 
 #[test]

@@ -63,8 +63,8 @@ impl StateMachineFixture {
 
     fn apply_entry(&mut self, kind: EntryKind, data: Vec<u8>) -> AppliedEntry {
         let entry = self.next_entry(kind, data);
-        let mut result = self.state_machine.apply(&entry, |_| true).unwrap();
-        let batch = result.batch.take().expect("a new entry has a batch");
+        let result = self.state_machine.apply(&entry, |_| true).unwrap();
+        let batch = result.batch.clone().expect("a new entry has a batch");
         assert_eq!(batch.log_position(), (entry.index, entry.term));
         self.state_machine.backend().append(batch);
         result
@@ -192,9 +192,9 @@ fn lease_revoke_deletes_keys_in_sorted_order_in_one_revision() {
 
     let revoke_result = fixture.revoke_lease(5);
     assert_eq!(header_revision(&revoke_result.outcome), 7);
-    let keys: Vec<_> = revoke_result.events.iter().map(|event| event.key.clone()).collect();
+    let keys: Vec<_> = revoke_result.events().map(|event| event.key).collect();
     assert_eq!(keys, ["a", "b", "c"]);
-    assert!(revoke_result.events.iter().all(|event| event.deleted && event.revision.main == 7));
+    assert!(revoke_result.events().all(|event| event.deleted && event.revision.main == 7));
     assert_eq!(revoke_result.lease_changes, [LeaseChange::Revoked(LeaseId(5))]);
     assert_eq!(fixture.revoke_lease(5).outcome, Err(ApplyError::LeaseNotFound));
 
@@ -313,7 +313,7 @@ fn put_over_quota_is_executed_but_returns_no_space() {
         fixture.apply_request(pb::InternalRaftRequest { put: Some(put), ..Default::default() });
     assert_eq!(result.outcome, Err(ApplyError::NoSpace));
     assert!(result.effects.raise_nospace);
-    assert_eq!(result.events.len(), 1);
+    assert_eq!(result.events().len(), 1);
     assert_eq!(fixture.state_machine.view().revision(), 2);
 
     fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace);
@@ -513,7 +513,6 @@ fn txn_rows_and_events_match_on_proposer_and_other_members() {
         let proposer_result = proposer.state_machine.apply(&entry, |_| true).unwrap();
         let peer_result = peer.state_machine.apply(&entry, |_| false).unwrap();
         assert_eq!(proposer_result.batch, peer_result.batch);
-        assert_eq!(proposer_result.events, peer_result.events);
         proposer.state_machine.backend().append(proposer_result.batch.unwrap());
         peer.state_machine.backend().append(peer_result.batch.unwrap());
     }

@@ -92,7 +92,7 @@ impl Leaf {
             search_result.map_or(KeySizes::default(), |index| self.items[index].sizes());
         let mut new_sizes = change.summary().sizes;
         new_sizes.stored_bytes += old_sizes.stored_bytes;
-        let result = EditResult { prev_state, change, old_sizes, new_sizes, changes_existence };
+        let result = EditResult { change, old_sizes, new_sizes, changes_existence };
 
         match search_result {
             Ok(index) => {

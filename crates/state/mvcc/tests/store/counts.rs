@@ -16,7 +16,7 @@ fn txn_operation_counts_match_upstream_metrics() {
 
     // A delete counts even if no key exists. Reading the previous values counts as a range.
     let mut txn = store.write();
-    txn.delete_range(&KeyRange::from_wire("x".into(), "z".into()), true).unwrap();
+    txn.delete_range(&KeyRange::from_wire("x".into(), "z".into()), true, |_| ()).unwrap();
     let expected_counts =
         MvccOpCounts { ranges: 1, deletes: 1, txns: 1, ..MvccOpCounts::default() };
     assert_eq!(txn.end().counts, expected_counts);

@@ -230,32 +230,24 @@ impl StoreSimulation {
         }
     }
 
-    /// Reads the events of a random range a few at a time, starting at a random revision. The
-    /// compacted revision itself is not compared, because only some of its events are kept.
+    /// Reads the events from a random revision on. The compacted revision itself is not compared,
+    /// because only some of its events are kept.
     fn check_history(&mut self, view: &View) {
         let StoreModel { revision, compact_revision, .. } = self.model;
         let oldest_revision = compact_revision.max(1);
         let start_revision =
             oldest_revision + self.rng.below((revision - oldest_revision + 1) as u64) as i64;
-        let (start, end) = random_range(&mut self.rng);
-        let range = KeyRange::from_wire(start, end);
-
-        let mut actual_events = Vec::new();
-        let mut next_revision = start_revision;
-        while next_revision <= revision {
-            let revisions_max = 1 + self.rng.below(3) as usize;
-            let history = view.history(&range, next_revision, revisions_max, 1 << 20).unwrap();
-            assert!(history.next_revision > next_revision, "{}", self.context);
-            next_revision = history.next_revision;
-            let events =
-                history.events.iter().filter(|event| event.revision.main > compact_revision);
-            actual_events
-                .extend(events.map(|event| (event.revision, event.deleted, event.key.clone())));
-        }
+        let actual_events: Vec<_> = view
+            .history(start_revision)
+            .unwrap()
+            .map(Result::unwrap)
+            .filter(|event| event.revision.main > compact_revision)
+            .map(|event| (event.revision, event.deleted, event.key))
+            .collect();
 
         let is_expected = |record: &&ChangeRecord| {
             let main = record.revision.main;
-            main >= start_revision && main > compact_revision && range.contains(&record.kv.key)
+            main >= start_revision && main > compact_revision
         };
         let to_event =
             |record: &ChangeRecord| (record.revision, record.deleted, record.kv.key.clone());
@@ -283,11 +275,10 @@ impl ModelTxn {
     }
 
     fn delete(&mut self, store_txn: &mut WriteTxn<'_>, range: &KeyRange, context: &str) {
-        let deletions = store_txn.delete_range(range, true).unwrap();
-        let deleted_kvs: Vec<_> = deletions
-            .into_iter()
-            .map(|deletion| (deletion.key, deletion.prev_kv.unwrap()))
-            .collect();
+        let mut keys = Vec::new();
+        let on_delete = |key: &[u8]| keys.push(Bytes::copy_from_slice(key));
+        let prev_kvs = store_txn.delete_range(range, true, on_delete).unwrap();
+        let deleted_kvs: Vec<_> = keys.into_iter().zip(prev_kvs).collect();
         let expected_kvs: Vec<_> = self
             .live_keys
             .iter()

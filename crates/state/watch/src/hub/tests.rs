@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use mainstay_types::limits::{WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX};
 
 use super::*;
-use crate::{HistoryChunk, HistoryError, WatchEvent};
+use crate::{EventDemand, HistoryChunk, HistoryError, WatchEvent};
 
 /// Test implementation of [`WatchHost`], with an outbox of limited capacity.
 struct TestHost {
@@ -486,10 +486,7 @@ fn watcher_catches_up_while_new_revisions_arrive() {
     });
     fixture.run_until_idle();
     let read = fixture.host.reads.pop().expect("one read serves both");
-    let range = KeyRange::from_wire("a".into(), "b".into());
     assert_eq!(read.start_revision, 6);
-    assert_eq!(read.range, range);
-    assert_eq!(read.prev_kv_range, None);
 
     fixture.publish_puts(11, &["a"]);
     fixture.publish_puts(12, &["ab"]);
@@ -625,5 +622,66 @@ fn history_with_unordered_revisions_cancels_watcher() {
 
         let body = fixture.next_response().unwrap().body;
         assert!(matches!(body, WatchResponseBody::Failed(_)), "{revisions:?}: {body:?}");
+    }
+}
+
+#[test]
+fn shared_history_read_demands_only_what_its_watchers_receive() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.start_revision = 6);
+    for key in ["a", "z"] {
+        fixture.create_watcher(|request| {
+            request.range = KeyRange::single(key.into());
+            request.start_revision = 7;
+            request.prev_kv = true;
+            request.filters.no_delete = true;
+        });
+    }
+    fixture.run_until_idle();
+
+    let mut demand_for = fixture.host.reads[0].demand_lookup();
+    assert_eq!(demand_for(b"a", EventKind::Put, 6), EventDemand::Event);
+    assert_eq!(demand_for(b"a", EventKind::Put, 7), EventDemand::EventAndPrevKv);
+    assert_eq!(demand_for(b"m", EventKind::Put, 7), EventDemand::Nothing);
+    assert_eq!(demand_for(b"z", EventKind::Delete, 7), EventDemand::Nothing);
+}
+
+#[test]
+fn large_revision_and_compaction_cancel_no_watcher() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|_| ());
+    fixture.create_watcher(|request| request.range = KeyRange::single("m".into()));
+    fixture.hub.publish_keys(11, &["a".into(), "z".into()], &mut fixture.host);
+    fixture.run_until_idle();
+
+    fixture.publish_puts(12, &["m"]);
+    assert_eq!(fixture.next_response().unwrap().watch_id, 1, "other keys do not wait for the read");
+    fixture.hub.on_compaction(12, &mut fixture.host);
+
+    let read = fixture.host.reads.pop().unwrap();
+    let chunk =
+        HistoryChunk { batches: vec![put_batch(11, &["a"])], next_revision: 12, view_revision: 11 };
+    fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
+    fixture.run_until_idle();
+    assert_eq!(fixture.next_response().unwrap().events().len(), 1);
+    assert_eq!(fixture.next_response(), None);
+}
+
+#[test]
+fn large_previous_values_are_left_to_history_read() {
+    for is_lagging in [false, true] {
+        let mut fixture = HubFixture::new();
+        fixture.create_watcher(|request| request.prev_kv = true);
+        fixture.host.capacity = usize::from(!is_lagging);
+        fixture.publish_puts(11, &["a"]);
+        fixture.host.outbox.clear();
+
+        fixture.host.prev_kv = Some(vec![0; WATCH_CATCHUP_BYTES_MAX].into());
+        fixture.publish_puts(12, &["a"; 100]);
+        fixture.hub.on_outbox_drained(STREAM);
+        fixture.run_until_idle();
+        assert_eq!(fixture.host.prev_kv_reads, 3);
+        assert_eq!(fixture.host.reads.len(), 1);
+        assert_eq!(fixture.next_response(), None);
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use mainstay_archive::{ReplayTarget, Timeline, choose_timeline, format_time};
 use mainstay_cli::archive::ArchiveChangesArgs;
 use mainstay_cli::json::{Json, JsonObjectBuilder};
-use mainstay_mvcc::TxnEvent;
+use mainstay_mvcc::MvccEvent;
 
 use super::print_result;
 use super::reader::{ArchiveReader, create_scratch_file, replay_progress, warn};
@@ -51,7 +51,7 @@ pub(super) fn run(
             return;
         }
 
-        let kind_index = if event.deleted { 2 } else { usize::from(event.prev_revision.is_some()) };
+        let kind_index = if event.deleted { 2 } else { usize::from(!event.created) };
         total_counts[kind_index] += 1;
         if args.summary {
             let minute = time_ms - time_ms % MINUTE_MS;
@@ -112,7 +112,7 @@ fn select_requested_timeline<'a>(
         .context("the archive has no such timeline")
 }
 
-fn print_change(context: &mut EtcdutlContext<'_>, time_ms: u64, kind: &str, event: &TxnEvent) {
+fn print_change(context: &mut EtcdutlContext<'_>, time_ms: u64, kind: &str, event: &MvccEvent) {
     let time = format_time(time_ms);
     let revision = event.revision.main;
     let json = JsonObjectBuilder::default()
