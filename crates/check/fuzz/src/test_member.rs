@@ -154,8 +154,8 @@ impl FuzzedMember {
         let data = Bytes::copy_from_slice(data);
         let entry = Entry { term: Term(1), index, kind, data };
 
-        let mut applied_entry = self.state_machine.apply(&entry, |_| is_local)?;
-        if let Some(batch) = applied_entry.batch.take() {
+        let applied_entry = self.state_machine.apply(&entry, |_| is_local)?;
+        if let Some(batch) = applied_entry.batch.clone() {
             self.state_machine.backend().append(batch);
         }
 
