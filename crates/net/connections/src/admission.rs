@@ -33,6 +33,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
 use super::connection_permit::ConnectionPermits;
+pub(crate) use incoming::FRAME_OVERHEAD_BYTES;
 use incoming::IncomingData;
 pub use open_request::{OpenRequest, TrackedResponse};
 

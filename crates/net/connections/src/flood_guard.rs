@@ -21,7 +21,7 @@ use mainstay_types::limits::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::admission::ConnectionAdmission;
+use super::admission::{ConnectionAdmission, FRAME_OVERHEAD_BYTES};
 use super::ping_policy::PingPolicy;
 
 /// Notifies a [`FloodGuard`] when a new poll of its task starts. The guard cannot infer this,
@@ -203,8 +203,6 @@ const PING_ACK_BYTES: usize = 17;
 const SETTINGS_ACK_BYTES: usize = 9;
 /// Number of fields that fit within a call's header limit, at a minimum of 32 bytes each.
 const FIELDS_PER_CALL_MAX: usize = 2 << 10;
-/// Memory that a frame uses in h2's queue in addition to its payload.
-const FRAME_OVERHEAD_BYTES: usize = 256;
 
 /// Parses a client's HTTP/2 frame headers from chunks of any size, and accounts for each frame.
 pub(super) struct FrameCounter {

@@ -316,7 +316,7 @@ impl MemoryBudget {
     /// Closes the connections that hold the most memory, if the process is about to be killed.
     fn close_largest_connections(&self) {
         let critical_bytes = self.gauge.level_bytes(Level::Critical);
-        let excess_bytes = self.measured_bytes().saturating_sub(critical_bytes);
+        let mut excess_bytes = self.measured_bytes().saturating_sub(critical_bytes);
         if excess_bytes == 0 {
             return;
         }
@@ -329,15 +329,20 @@ impl MemoryBudget {
             Reverse((client.is_closed(), client.total_bytes(), client.0.id))
         });
 
-        // If the member's own data fills the memory, closing its last clients would not help.
-        let held_bytes: usize = connections.iter().map(ClientBudget::total_bytes).sum();
-        let harmless_bytes = 3 * self.guaranteed_bytes();
-        let mut bytes_to_free = excess_bytes.min(held_bytes.saturating_sub(harmless_bytes));
+        let mut held_bytes: usize = connections.iter().map(ClientBudget::total_bytes).sum();
         for connection in connections {
-            if bytes_to_free == 0 {
+            if excess_bytes == 0 {
                 break;
             }
-            bytes_to_free = bytes_to_free.saturating_sub(connection.total_bytes());
+            // If the member's own data fills the memory, closing its last clients would not help.
+            // But a client that is still sending may have megabytes more in its socket.
+            let is_sending = connection.reserved_bytes(MemoryAccount::Incoming) > 0;
+            if held_bytes <= 3 * self.guaranteed_bytes() && !is_sending {
+                continue;
+            }
+
+            held_bytes = held_bytes.saturating_sub(connection.total_bytes());
+            excess_bytes = excess_bytes.saturating_sub(connection.total_bytes());
             if !connection.is_closed() {
                 connection.close(Limit::Memory);
             }
@@ -482,7 +487,7 @@ impl ClientBudget {
         let is_light = self.reserved_bytes(account).saturating_add(bytes) <= LIGHT_CLIENT_BYTES_MAX;
         let is_stranger = matches!(account, MemoryAccount::Connections | MemoryAccount::Untrusted);
         if is_light && !is_stranger {
-            Level::Critical
+            Level::Full
         } else if bytes <= SMALL_RESERVATION_BYTES_MAX {
             Level::High
         } else {

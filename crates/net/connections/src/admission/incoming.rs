@@ -15,6 +15,8 @@ use mainstay_types::limits::{
 
 /// Maximum bytes that a connection reads in one turn: a request of etcd's default maximum size.
 const TURN_BYTES_MAX: usize = 2 << 20;
+/// Memory that a frame uses in h2's queue in addition to its payload.
+pub(crate) const FRAME_OVERHEAD_BYTES: usize = 256;
 
 /// The data that a connection has received for requests that are not complete yet.
 pub(crate) struct IncomingData {
@@ -80,7 +82,7 @@ impl IncomingData {
 
         let complete_bytes = self.client.reserved_bytes(MemoryAccount::Requests);
         let held_bytes = self.buffered_bytes + self.partial_bytes + complete_bytes;
-        held_bytes <= SMALL_MESSAGE_BYTES_MAX
+        held_bytes <= CLIENT_PROGRESS_BYTES_MIN
             || (held_bytes <= SMALL_RESERVATION_BYTES_MAX && !budget.is_nearly_full())
     }
 
@@ -143,9 +145,9 @@ impl IncomingData {
         }
     }
 
-    /// Records that h2 buffers `bytes` more until their call reads them.
+    /// Records that h2 buffers a frame of `bytes` until its call reads it.
     pub(super) fn record_buffered(&mut self, bytes: usize) {
-        self.buffered_bytes += bytes;
+        self.buffered_bytes += FRAME_OVERHEAD_BYTES + bytes;
     }
 
     pub(crate) fn has_buffered_data(&self) -> bool {
@@ -160,7 +162,7 @@ impl IncomingData {
 
     /// Records that a call has read `bytes` of a message.
     pub(crate) fn record_delivered(&mut self, bytes: usize) {
-        self.buffered_bytes = self.buffered_bytes.saturating_sub(bytes);
+        self.buffered_bytes = self.buffered_bytes.saturating_sub(FRAME_OVERHEAD_BYTES + bytes);
         self.partial_bytes += bytes;
         if self.memory.bytes() > 0 {
             self.memory.record_progress(bytes);
@@ -186,7 +188,9 @@ impl IncomingData {
         }
 
         self.memory.resize(rounded_bytes);
-        let has_large_message = self.partial_bytes >= CLIENT_PROGRESS_BYTES_MIN;
-        self.memory.set_awaiting_client(has_large_message && !self.is_paused());
+        // A stream leaves its requests in the buffer while its client reads no responses.
+        let depends_on_client = self.partial_bytes >= CLIENT_PROGRESS_BYTES_MIN
+            || self.buffered_bytes > SMALL_RESERVATION_BYTES_MAX;
+        self.memory.set_awaiting_client(depends_on_client && !self.is_paused());
     }
 }

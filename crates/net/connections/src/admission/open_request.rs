@@ -53,11 +53,13 @@ impl OpenRequest {
                 .map(|value| value.len() + UNTRUSTED_HEADERS_FACTOR)
                 .sum();
             let call_bytes = CALL_BYTES + header_bytes.saturating_sub(SMALL_MESSAGE_BYTES_MAX);
-            let reservation = admission.client.try_reserve(MemoryAccount::Calls, call_bytes);
-            if reservation.is_none() && open_request_count > GUARANTEED_CALLS {
-                return Err(reject_excess_call(&admission.client));
-            }
-            call_memory = reservation;
+            let client = &admission.client;
+            call_memory = Some(if open_request_count <= GUARANTEED_CALLS {
+                client.force_reserve(MemoryAccount::Calls, call_bytes)
+            } else {
+                let reservation = client.try_reserve(MemoryAccount::Calls, call_bytes);
+                reservation.ok_or_else(|| reject_excess_call(client))?
+            });
         }
 
         admission.open_requests.set(open_request_count);

@@ -14,16 +14,18 @@ pub trait MemoryMeter: std::fmt::Debug + Send + Sync {
     fn refresh(&self) -> usize;
 }
 
-/// A level of memory use, in thirty-seconds of the limit. The memory above the highest level is
+/// A level of memory use, in sixty-fourths of the limit. The memory above the highest level is
 /// left for the member's own work and for the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Level {
     /// Large requests and responses wait.
-    Pressure = 26,
+    Pressure = 52,
     /// New connections wait, and only light clients get more memory.
-    High = 28,
+    High = 56,
     /// Connections are closed.
-    Critical = 29,
+    Critical = 58,
+    /// Even light clients wait, until the closed connections have freed their memory.
+    Full = 59,
 }
 
 /// The limit and the latest measurement, which all budgets of a member share.
@@ -59,7 +61,7 @@ impl Gauge {
     }
 
     pub(super) fn level_bytes(&self, level: Level) -> usize {
-        self.limit() / 32 * level as usize
+        self.limit() / 64 * level as usize
     }
 
     /// Returns an amount that is too small to endanger the member: a sixty-fourth of the limit.

@@ -7,7 +7,7 @@ const MIB: usize = 1 << 20;
 
 /// Creates clients of a budget in which pressure begins at 30 MiB.
 fn new_clients<const N: usize>() -> [ClientBudget; N] {
-    let limit = (30 * MIB).div_ceil(Level::Pressure as usize) * 32;
+    let limit = (30 * MIB).div_ceil(Level::Pressure as usize) * 64;
     let budget = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), limit));
     std::array::from_fn(|index| ClientBudget::new(&budget, &index.to_string()))
 }
