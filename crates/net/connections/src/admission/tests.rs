@@ -11,10 +11,10 @@ use super::*;
 use crate::MessageReservation;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-const MEMORY_LIMIT_BYTES: usize = 16 << 20;
+const MEMORY_LIMIT_BYTES: usize = 32 << 20;
 /// The memory for all clients without credentials.
 const UNTRUSTED_BYTES: usize = MEMORY_LIMIT_BYTES / 8;
-const LARGE_MESSAGE_BYTES: usize = 700 << 10;
+const LARGE_MESSAGE_BYTES: usize = 1400 << 10;
 const FRAME_BYTES: usize = 16 << 10;
 
 fn new_connections<const N: usize>() -> [Rc<ConnectionAdmission>; N] {
@@ -100,7 +100,7 @@ fn login_request_is_read_during_unauthenticated_flood() {
 fn calls_count_against_memory_budget_after_connection_was_idle() {
     let [connection] = new_connections();
     drop(open_request(&connection));
-    let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
+    let _calls: Vec<_> = (0..400).map(|_| open_request(&connection)).collect();
     assert!(connection.poll_read_capacity(&mut noop_context()).is_pending());
 }
 
@@ -251,7 +251,7 @@ fn large_first_request_is_accepted_when_auth_is_disabled() {
 fn large_message_unthrottles_connection_when_auth_is_disabled() {
     let [connection] = new_connections();
     connection.set_auth_disabled(true);
-    let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
+    let _calls: Vec<_> = (0..400).map(|_| open_request(&connection)).collect();
     assert!(connection.poll_read_capacity(&mut noop_context()).is_pending());
 
     assert!(try_reserve_large_message(&mut MessageReservation::new(&connection)));

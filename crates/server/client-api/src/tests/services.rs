@@ -480,38 +480,41 @@ fn exhausted_request_memory_pauses_heavy_client_but_not_light_client() {
     const RANGE: &str = "/etcdserverpb.KV/Range";
     let memory_budget = std::sync::Arc::new(MemoryBudget::with_limit(
         mainstay_limits::ClientLimits::for_tests(),
-        16 << 20,
+        32 << 20,
     ));
     let setup =
         Setup::with_config(crate::ServerConfig { budget: memory_budget.clone(), ..local_config() });
-    let [_leader, server] = TestMember::start_cluster_with([Setup::default(), setup]);
-    server.link().drops_reads = true;
+    let server = setup.start();
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        let small_range =
-            pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
-        let large_range = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..small_range.clone() };
-        let _: pb::RangeResponse = client.call(RANGE, &large_range).await.ok();
+        let put = pb::PutRequest {
+            key: "k".into(),
+            value: vec![1; 1 << 20].into(),
+            ..Default::default()
+        };
 
-        let hanging_range = pb::RangeRequest { serializable: false, ..large_range.clone() };
-        let mut hanging_calls = tokio::task::JoinSet::new();
-        for _ in 0..14 {
+        // The requests keep their memory while they wait for the disk.
+        let stall = server.stall_disk();
+        let is_paused = || memory_budget.waiter_count(MemoryAccount::Requests) > 0;
+        let mut calls = tokio::task::JoinSet::new();
+        while !is_paused() {
             let client = client.clone();
-            let hanging_range = hanging_range.clone();
-            hanging_calls.spawn(async move { client.call(RANGE, &hanging_range).await.code });
+            let put = put.clone();
+            calls.spawn(async move { client.call("/etcdserverpb.KV/Put", &put).await.code });
+            let has_arrived =
+                || memory_budget.used_bytes(MemoryAccount::Requests) >> 20 == calls.len();
+            wait_until(|| has_arrived() || is_paused()).await;
         }
-        // The requests keep their memory while they wait for a read index.
-        wait_until(|| memory_budget.waiter_count(MemoryAccount::Requests) == 1).await;
         assert!(memory_budget.is_under_pressure());
 
         let light_client = GrpcClient::connect(&server.address()).await;
-        let _: pb::RangeResponse = light_client.call(RANGE, &small_range).await.ok();
+        let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        let _: pb::RangeResponse = light_client.call(RANGE, &range).await.ok();
 
-        server.link().drops_reads = false;
-        assert_eq!(hanging_calls.join_all().await, [Code::Ok as u8; 14]);
+        drop(stall);
+        assert!(calls.join_all().await.iter().all(|code| *code == Code::Ok as u8));
         wait_until(|| memory_budget.used_bytes(MemoryAccount::Requests) == 0).await;
-        let _: pb::RangeResponse = client.call(RANGE, &large_range).await.ok();
     });
 }
 
