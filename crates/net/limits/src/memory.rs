@@ -230,6 +230,17 @@ impl MemoryBudget {
         self.free_bytes() == 0
     }
 
+    /// Returns whether more request data fits without a reservation.
+    pub fn has_room_for_requests(&self) -> bool {
+        self.request_copy_bytes() < self.free_bytes()
+    }
+
+    /// Returns the memory that the requests received so far will still allocate. Frames are copied
+    /// into a message and a message into a log entry, and neither step can wait.
+    fn request_copy_bytes(&self) -> usize {
+        self.total_bytes(&[MemoryAccount::Incoming, MemoryAccount::Requests])
+    }
+
     /// Returns whether even small reservations are granted only to light clients.
     pub fn is_nearly_full(&self) -> bool {
         self.gauge.free_bytes(Level::High) == 0
@@ -356,7 +367,11 @@ impl MemoryBudget {
             // A follower must be able to receive any entry that its leader has accepted.
             MemoryAccount::Replication => account_bytes <= (self.limit() / 2).min(1 << 30),
             MemoryAccount::Untrusted if account_bytes > self.max_untrusted_bytes() => false,
-            _ => bytes <= self.gauge.free_bytes(level) || account_bytes <= self.guaranteed_bytes(),
+            _ if account_bytes <= self.guaranteed_bytes() => true,
+            MemoryAccount::Requests => {
+                bytes.saturating_add(self.request_copy_bytes()) <= self.gauge.free_bytes(level)
+            }
+            _ => bytes <= self.gauge.free_bytes(level),
         }
     }
 

@@ -76,7 +76,7 @@ impl IncomingData {
 
     fn has_room(&self) -> bool {
         let budget = self.client.budget();
-        if !budget.is_under_pressure() {
+        if budget.has_room_for_requests() {
             return true;
         }
 

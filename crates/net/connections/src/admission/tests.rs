@@ -128,10 +128,10 @@ fn client_with_many_open_calls_does_not_lock_out_other_clients() {
 }
 
 #[test]
-fn one_connection_may_fill_free_memory_with_requests() {
+fn connection_is_read_while_requests_and_their_copies_fit() {
     let [connection] = new_connections();
     connection.mark_trusted();
-    let _message = receive_frames(&connection, MEMORY_LIMIT_BYTES / 4 * 3 / FRAME_BYTES);
+    let _message = receive_frames(&connection, MEMORY_LIMIT_BYTES / 8 * 3 / FRAME_BYTES);
     assert!(is_readable(&connection) && !connection.incoming.borrow().is_taking_turns());
 }
 
@@ -211,22 +211,38 @@ async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
         "no other connection is waiting"
     );
 
-    reserved_message.record_received_bytes(CLIENT_PROGRESS_BYTES_MIN);
     assert!(!try_reserve_large_message(&mut waiting_message));
     assert!(!is_readable(&waiting_connection));
-    let receive_slowly = || reserved_message.record_received_bytes(1 << 10);
-    assert!(
-        !is_closed_as_stalled(&sending_connection, receive_slowly).await,
-        "a slow link is not a stall"
-    );
     assert!(
         !is_closed_as_stalled(&waiting_connection, || ()).await,
         "waiting for memory is not a stall"
     );
-    assert!(
-        is_closed_as_stalled(&sending_connection, || reserved_message.record_received_bytes(1))
-            .await
-    );
+    assert!(is_closed_as_stalled(&sending_connection, || ()).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_first_request_makes_room_for_others_when_auth_is_disabled() {
+    let [connection] = new_connections();
+    connection.set_auth_disabled(true);
+    let mut message = MessageReservation::new(&connection);
+    assert!(try_reserve_large_message(&mut message));
+
+    for expected_bytes in [LARGE_MESSAGE_BYTES, 0] {
+        message.record_received_bytes(FRAME_BYTES);
+        assert_eq!(connection.client.reserved_bytes(MemoryAccount::Untrusted), expected_bytes);
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_sender_is_not_stalled_but_trickling_sender_is() {
+    let ([sender, other], _index) = connections_under_pressure();
+    let mut message = receive_frames(&sender, 2);
+    let _other_message = receive_frames(&other, 10);
+    let _waiter = other.client.reserve(MemoryAccount::Requests, MEMORY_LIMIT_BYTES / 64);
+
+    assert!(!is_closed_as_stalled(&sender, || message.record_received_bytes(1 << 10)).await);
+    assert!(is_closed_as_stalled(&sender, || message.record_received_bytes(1)).await);
 }
 
 #[tokio::test(start_paused = true)]

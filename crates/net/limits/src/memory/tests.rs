@@ -57,10 +57,16 @@ fn fill_account(
 #[test]
 fn any_account_may_use_all_free_memory() {
     let [client, _] = new_clients();
-    for account in [Connections, Calls, Requests, Responses] {
+    for account in [Connections, Calls, Responses] {
         let _reservations = fill_account(&client, account, MIB);
         assert_eq!(client.budget().largest_consumer(account), Some(("0".to_owned(), 30 * MIB)));
     }
+}
+
+#[test]
+fn requests_leave_room_for_their_log_entries() {
+    let [client] = new_clients();
+    assert_eq!(fill_account(&client, Requests, MIB).len(), 15);
 }
 
 #[test]
