@@ -225,13 +225,11 @@ pub fn max_query_connections(fd_limit: u64) -> u64 {
 pub const UNTRUSTED_HEADERS_FACTOR: usize = 64;
 /// Maximum number of HTTP/2 frames read from a connection before serving others (Mainstay).
 pub const FRAMES_PER_POLL_MAX: usize = 128;
-/// Maximum estimated size of a range response that is built on the connection's thread (Mainstay).
-pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
-/// Building a response of at least this size requires a concurrency permit (Mainstay).
+/// Building a response of at least this size requires the read pool and a permit (Mainstay).
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
-/// Range responses of at least this size are read and sent in chunks of
+/// KV responses of at least this size are read and sent in chunks of
 /// [`LARGE_RESPONSE_BYTES`] (Mainstay).
-pub const CHUNKED_RANGE_BYTES_MIN: usize = 4 << 20;
+pub const CHUNKED_RESPONSE_BYTES_MIN: usize = 4 << 20;
 /// Maximum number of keys read at a time for a chunked range response (Mainstay). Each key may
 /// keep a page in memory.
 pub const RANGE_CHUNK_KEYS_MAX: usize = 2_048;

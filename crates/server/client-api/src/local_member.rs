@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_apply::deferred::{DeferredReads, ResponseEncoder};
 use mainstay_apply::quota::Quota;
 use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthStore, classify};
 use mainstay_backend::bolt::{self, ExportedDbFile};
@@ -24,9 +25,9 @@ use mainstay_member_runtime::{
     DbCopy, DiskState, MemberHandle, MemberIdentity, PublishedRaftStatus, RecentDelays,
     RequestError, RequestField, RuntimeOptions, WatchClient, WatchStream, WatcherPage,
 };
-use mainstay_mvcc::{KeyIndex, RangeChunks, RangeEstimate, RangeReply};
+use mainstay_mvcc::{KeyIndex, RangeChunks, RangeReply};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
-use mainstay_types::{KeyRange, LeaseId, Version};
+use mainstay_types::{LeaseId, Version};
 
 use crate::api::IntoStatus;
 use crate::authz::Authorized;
@@ -106,6 +107,26 @@ macro_rules! propose {
             other => unexpected_reply(other),
         }
     }};
+}
+
+/// Like `propose!`, for a request whose reply may have deferred reads.
+macro_rules! propose_kv_write {
+    ($self:ident, $kind:ident, $authorized:expr) => {{
+        let authorized = &$authorized;
+        let proposal =
+            $self.handle.propose_as(authorized.identity(), RequestField::$kind, &**authorized);
+        match split_deferred_reads(proposal.await.map_err(IntoStatus::into_status)?) {
+            (ApplyReply::$kind(reply), reads) => Ok((reply, reads)),
+            (other, _) => unexpected_reply(other),
+        }
+    }};
+}
+
+fn split_deferred_reads(reply: ApplyReply) -> (ApplyReply, Option<DeferredReads>) {
+    match reply {
+        ApplyReply::Incomplete(reply, reads) => (*reply, Some(reads)),
+        reply => (reply, None),
+    }
 }
 
 /// The member running in this process, as seen by the services. Clones share the same member.
@@ -226,22 +247,6 @@ impl LocalMember {
     /// Returns the revision of the newest published view.
     pub(crate) fn revision(&self) -> i64 {
         self.handle.view().revision()
-    }
-
-    /// Returns the number of live keys in a range of the newest view. The range must be part of the
-    /// authorized request. Costs only a few index lookups.
-    pub(crate) fn count_keys<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> u64 {
-        let range = KeyRange::from_wire(range.key.clone(), range.range_end.clone());
-        self.handle.view().count(&range) as u64
-    }
-
-    /// Estimates the memory needed to read a range, which must be part of the authorized request.
-    pub(crate) fn estimate_range<T>(
-        &self,
-        _: &Authorized<T>,
-        range: &pb::RangeRequest,
-    ) -> RangeEstimate {
-        self.handle.view().estimate_range_memory(range)
     }
 
     /// Returns the newest key index. Only keys covered by the authorized request may be revealed.
@@ -393,15 +398,26 @@ impl LocalMember {
         Ok(reply)
     }
 
-    /// Starts a read like [`LocalMember::range`] whose keys are then fetched in chunks. Returns
-    /// `None` if the response has to be built as a whole. Blocks the thread.
+    /// Like [`LocalMember::range`], but only counts the keys, and defers reading them.
+    pub(crate) fn defer_range(
+        &self,
+        request: &Authorized<pb::RangeRequest>,
+    ) -> Result<(pb::RangeResponse, DeferredReads), Status> {
+        let reply = classify::execute_range(self.handle.view(), request)
+            .map_err(IntoStatus::into_status)?;
+        self.recheck(request)?;
+        Ok(reply)
+    }
+
+    /// Starts a read like [`LocalMember::range`] whose keys are then fetched in chunks. Blocks the
+    /// thread.
     ///
     /// # Errors
     /// Fails if the revision is compacted or in the future, or if users or roles changed.
     pub(crate) fn start_chunked_range(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<Option<(RangeReply, RangeChunks)>, Status> {
+    ) -> Result<(RangeReply, RangeChunks), Status> {
         let chunked_range =
             RangeChunks::plan(self.handle.view(), request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
@@ -410,8 +426,8 @@ impl LocalMember {
 
     /// Moves a chunked read to the newest view, so that it does not pin old database pages.
     /// Returns `false` if the revision being read has been compacted in that view.
-    pub(crate) fn move_to_newest_view(&self, chunks: &mut RangeChunks) -> bool {
-        chunks.switch_view(self.handle.view())
+    pub(crate) fn move_to_newest_view(&self, encoder: &mut ResponseEncoder) -> bool {
+        encoder.switch_view(&self.handle.view())
     }
 
     /// Evaluates a read-only transaction at the newest view. Blocks the thread.
@@ -421,8 +437,8 @@ impl LocalMember {
     pub(crate) fn read_txn(
         &self,
         request: &Authorized<pb::TxnRequest>,
-    ) -> Result<pb::TxnResponse, Status> {
-        let reply = classify::execute_read_only_txn(&self.handle.view(), request)
+    ) -> Result<(pb::TxnResponse, DeferredReads), Status> {
+        let reply = classify::execute_read_only_txn(self.handle.view(), request)
             .map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
@@ -458,24 +474,24 @@ impl LocalMember {
     pub(crate) async fn put(
         &self,
         request: Authorized<pb::PutRequest>,
-    ) -> Result<pb::PutResponse, Status> {
-        propose!(self, Put, request)
+    ) -> Result<(pb::PutResponse, Option<DeferredReads>), Status> {
+        propose_kv_write!(self, Put, request)
     }
 
     /// Proposes a deletion and waits until this member has applied it.
     pub(crate) async fn delete_range(
         &self,
         request: Authorized<pb::DeleteRangeRequest>,
-    ) -> Result<pb::DeleteRangeResponse, Status> {
-        propose!(self, DeleteRange, request)
+    ) -> Result<(pb::DeleteRangeResponse, Option<DeferredReads>), Status> {
+        propose_kv_write!(self, DeleteRange, request)
     }
 
     /// Proposes a transaction and waits until this member has applied it.
     pub(crate) async fn txn(
         &self,
         request: Authorized<pb::TxnRequest>,
-    ) -> Result<pb::TxnResponse, Status> {
-        propose!(self, Txn, request)
+    ) -> Result<(pb::TxnResponse, Option<DeferredReads>), Status> {
+        propose_kv_write!(self, Txn, request)
     }
 
     /// Proposes a compaction. If `physical` is set, waits until the compacted rows are removed from

@@ -20,6 +20,7 @@ mod peer;
 mod peer_metrics;
 mod raw_h2;
 mod real_metrics;
+mod response_memory;
 mod services;
 mod smoke;
 mod tls;

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_apply::deferred::{DeferredRead, DeferredReads};
 use mainstay_apply::{
     AppliedEntry, ApplyReply, ConfChangeEffect, EntryEffects, FatalApplyError, LeaseChange,
     MemberChange, StateLoadError, StateMachine, loggable,
@@ -279,7 +280,7 @@ impl Applier {
         self.applied_term = entry.term;
         self.shared.hooks.before_append_rows(&self.state_machine, entry, &applied_entry);
         results.events.extend(self.shared.watch.collect_changes(applied_entry.events()));
-        let AppliedEntry { request_id, batch, outcome, lease_changes, op, counts, effects } =
+        let AppliedEntry { request_id, batch, outcome, lease_changes, op, counts, mut effects } =
             applied_entry;
 
         let elapsed = self.shared.clock.now().saturating_sub(start);
@@ -308,13 +309,26 @@ impl Applier {
         results.has_granted_lease |=
             lease_changes.iter().any(|change| matches!(change, LeaseChange::Granted(_)));
 
-        let result = outcome.map_err(RequestError::from);
+        let deferred_reads = std::mem::take(&mut effects.deferred_reads);
+        let result = outcome
+            .map(|reply| self.attach_reads(reply, deferred_reads))
+            .map_err(RequestError::from);
         match effects.compaction {
             Some(compaction) => self.on_compaction_applied(compaction, request_id, result, results),
             None => results.replies.push((request_id, result)),
         }
         self.apply_effects(effects);
         Ok(())
+    }
+
+    /// Attaches the deferred reads of the last entry to its reply. They get their own view, because
+    /// the next entry may compact the revisions that they need.
+    fn attach_reads(&self, reply: ApplyReply, reads: Vec<DeferredRead>) -> ApplyReply {
+        if reads.is_empty() {
+            return reply;
+        }
+        let view = self.state_machine.view();
+        ApplyReply::Incomplete(Box::new(reply), DeferredReads::new(reads, view))
     }
 
     /// Passes the effects of an entry on to the other parts of the member.

@@ -1,10 +1,28 @@
-//! Decides whether a transaction must go through the Raft log (semantics 4.9).
+//! Decides whether a transaction must go through the Raft log (semantics 4.9), and executes the
+//! requests that do not.
+
+use std::sync::Arc;
 
 use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request as TxnOp;
 
-use crate::{ApplyError, txn};
+use crate::ApplyError;
+use crate::deferred::DeferredReads;
+use crate::txn::{self, ResponseReads};
+
+/// Executes a range request on a view. The response lacks all its key-value pairs.
+///
+/// # Errors
+/// Fails if the requested revision is compacted or in the future.
+pub fn execute_range(
+    view: Arc<View>,
+    request: &pb::RangeRequest,
+) -> Result<(pb::RangeResponse, DeferredReads), ApplyError> {
+    let mut reads = ResponseReads::new(true);
+    let response = reads.defer(&*view, request)?;
+    Ok((response, DeferredReads::new(reads.deferred, view)))
+}
 
 /// Executes a read-only transaction ([`is_read_only`]) on a view, bypassing the Raft log and the
 /// state machine. For a linearizable transaction the caller must first wait for the read index.
@@ -15,11 +33,13 @@ use crate::{ApplyError, txn};
 /// # Panics
 /// Panics if the transaction is not read-only.
 pub fn execute_read_only_txn(
-    view: &View,
+    view: Arc<View>,
     request: &pb::TxnRequest,
-) -> Result<pb::TxnResponse, ApplyError> {
+) -> Result<(pb::TxnResponse, DeferredReads), ApplyError> {
     assert!(is_read_only(request), "a transaction that writes goes through the log");
-    txn::execute_read_only_txn(view, request)
+    let mut reads = ResponseReads::new(true);
+    let response = txn::execute_read_only_txn(&*view, request, &mut reads)?;
+    Ok((response, DeferredReads::new(reads.deferred, view)))
 }
 
 /// Returns whether a transaction is read-only and needs no log entry. Every operation of both

@@ -15,7 +15,7 @@ use crate::entry::Request;
 use crate::key_space::{KeySpaceTxn, to_range_response};
 use crate::reply::{AppliedCompaction, ApplyReply, LeaseChange};
 use crate::state_machine::{EntryContext, StateMachine};
-use crate::txn::{self, KeySpaceWriter as _, response_header};
+use crate::txn::{self, KeySpaceWriter as _, ResponseReads, response_header};
 use crate::{ApplyError, EntryFault};
 
 /// The cluster version from which lease checkpoints are always persisted.
@@ -30,14 +30,14 @@ impl StateMachine {
     ) -> Result<ApplyReply, ExecutionError> {
         match request {
             Request::Range(range) => self.execute_range(context, &range),
-            Request::Put(put) => self.run_write_txn(context, |key_space, is_local| {
-                txn::execute_put(key_space, put, is_local).map(ApplyReply::Put)
+            Request::Put(put) => self.run_write_txn(context, |key_space, reads| {
+                txn::execute_put(key_space, put, reads).map(ApplyReply::Put)
             }),
-            Request::DeleteRange(delete) => self.run_write_txn(context, |key_space, is_local| {
-                txn::execute_delete_range(key_space, delete, is_local).map(ApplyReply::DeleteRange)
+            Request::DeleteRange(delete) => self.run_write_txn(context, |key_space, reads| {
+                txn::execute_delete_range(key_space, delete, reads).map(ApplyReply::DeleteRange)
             }),
-            Request::Txn(request) => self.run_write_txn(context, |key_space, is_local| {
-                txn::execute_txn(key_space, request, is_local).map(ApplyReply::Txn)
+            Request::Txn(request) => self.run_write_txn(context, |key_space, reads| {
+                txn::execute_txn(key_space, request, reads).map(ApplyReply::Txn)
             }),
             Request::Compaction(request) => self.start_compaction(context, request),
             Request::LeaseGrant(request) => self.grant_lease(context, request),
@@ -58,12 +58,17 @@ impl StateMachine {
     fn run_write_txn(
         &mut self,
         context: &mut EntryContext,
-        operation: impl FnOnce(&mut KeySpaceTxn<'_>, bool) -> Result<ApplyReply, ApplyError>,
+        operation: impl FnOnce(
+            &mut KeySpaceTxn<'_>,
+            &mut ResponseReads,
+        ) -> Result<ApplyReply, ApplyError>,
     ) -> Result<ApplyReply, ExecutionError> {
         let mut key_space = KeySpaceTxn::new(self.store.write(), &mut self.leases);
+        let mut reads = ResponseReads::new(context.is_local);
         // An error needs no rollback. An invalid request is rejected before it changes anything. A
         // storage error can occur after a change, but then the member stops.
-        let reply = operation(&mut key_space, context.is_local)?;
+        let reply = operation(&mut key_space, &mut reads)?;
+        context.effects.deferred_reads = reads.deferred;
         context.add_txn(key_space.finish());
         Ok(reply)
     }

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use mainstay_lease::LeaseTable;
-use mainstay_mvcc::{FinishedTxn, MvccError, RangeReply, View, WriteTxn};
+use mainstay_mvcc::{FinishedTxn, KeySizes, MvccError, RangeReply, View, WriteTxn};
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_types::{KeyRange, LeaseId};
+use mainstay_types::{KeyRange, LeaseId, Revision};
 
 use crate::ApplyError;
 use crate::txn::{DeletedRange, KeySpaceReader, KeySpaceWriter, response_header};
@@ -46,6 +46,14 @@ impl KeySpaceReader for KeySpaceTxn<'_> {
 
     fn compact_revision(&self) -> i64 {
         self.txn.compact_revision()
+    }
+
+    fn next_revision(&self) -> Revision {
+        self.txn.next_revision()
+    }
+
+    fn sizes(&self, range: &KeyRange) -> KeySizes {
+        self.txn.key_index().sizes(range)
     }
 
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
@@ -112,6 +120,14 @@ impl KeySpaceReader for View {
         View::compact_revision(self)
     }
 
+    fn next_revision(&self) -> Revision {
+        Revision::new(View::revision(self) + 1, 0)
+    }
+
+    fn sizes(&self, range: &KeyRange) -> KeySizes {
+        self.key_index().sizes(range)
+    }
+
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
         to_range_response(View::range(self, request)?)
     }
@@ -138,12 +154,13 @@ impl KeySpaceReader for View {
     }
 }
 
-/// Builds a range response by decoding the stored rows. Keys and values are not copied.
+/// Builds a range response by decoding the stored rows. Keys and values are copied, because a
+/// small row may keep a large page in memory.
 pub(crate) fn to_range_response(reply: RangeReply) -> Result<pb::RangeResponse, ApplyError> {
     let kvs = reply
         .kvs
         .into_iter()
-        .map(KeyValue::decode)
+        .map(|row| KeyValue::decode(&row[..]))
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| ApplyError::Storage(format!("a row is damaged: {error}")))?;
     let header = response_header(reply.revision);

@@ -61,6 +61,7 @@ mod auth;
 pub mod check;
 pub mod classify;
 mod committed;
+pub mod deferred;
 pub mod entry;
 mod error;
 mod execute;

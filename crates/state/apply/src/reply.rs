@@ -10,6 +10,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{ConfChange, ConfState};
 use mainstay_types::{LeaseId, MemberId};
 
+use crate::deferred::{DeferredRead, DeferredReads};
 use crate::{ApplyError, ApplyOp};
 
 /// The response to an applied request. The header contains only the revision. The server adds the
@@ -21,6 +22,9 @@ pub enum ApplyReply {
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
+    /// The reply to a put, delete or transaction, which still lacks some key-value pairs. The
+    /// runtime creates it from [`EntryEffects::deferred_reads`].
+    Incomplete(Box<ApplyReply>, DeferredReads),
     /// The response to a compaction. If the client requested `physical`, the server sends the
     /// response only after the compaction in [`EntryEffects::compaction`] has finished.
     Compaction(pb::CompactionResponse),
@@ -175,6 +179,8 @@ pub struct EntryEffects {
     pub raise_nospace: bool,
     /// Whether the cluster version changed, which requires an immediate snapshot (disk.md 9).
     pub needs_snapshot: bool,
+    /// The reads whose key-value pairs are missing from the response.
+    pub deferred_reads: Vec<DeferredRead>,
 }
 
 impl AppliedEntry {

@@ -5,18 +5,23 @@
 //! - All operations on the chosen path are checked, so that the execution cannot fail halfway.
 //! - The operations are executed. Reads see the earlier writes of the transaction.
 //!
-//! Once a response exceeds [`RESPONSE_BYTES_MAX`], no more key-value pairs are read for it. The
-//! caller must not send such an incomplete response.
+//! Large reads for the response are [deferred](crate::deferred).
 
+use bytes::Bytes;
+use mainstay_mvcc::{KeySizes, RangeQuery};
+use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_proto::{Message as _, etcdserverpb as pb};
-use mainstay_types::limits::RESPONSE_BYTES_MAX;
-use mainstay_types::{KeyRange, LeaseId};
+use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
+use mainstay_types::{KeyRange, LeaseId, Revision};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as TxnOp;
 use pb::response_op::Response;
 
 use crate::ApplyError;
+use crate::deferred::DeferredRead;
+
+/// Typical size of the numeric fields and tags of a `KeyValue` in a response.
+const PAIR_OVERHEAD_BYTES: u64 = 24;
 
 /// The source of a transaction's reads: an immutable view, or a write transaction, which sees its
 /// own changes.
@@ -27,6 +32,12 @@ pub(crate) trait KeySpaceReader {
 
     /// Returns the compacted revision, or -1 if the store has never been compacted.
     fn compact_revision(&self) -> i64;
+
+    /// Returns the revision that the next change will receive.
+    fn next_revision(&self) -> Revision;
+
+    /// Returns the count and total size of the keys in a range.
+    fn sizes(&self, range: &KeyRange) -> KeySizes;
 
     /// Executes a range request.
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError>;
@@ -58,12 +69,7 @@ pub(crate) struct DeletedRange {
 /// put moves its key to the given lease, if any, and a delete detaches the key.
 pub(crate) trait KeySpaceWriter: KeySpaceReader {
     /// Writes a key and attaches it to `lease`.
-    fn put(
-        &mut self,
-        key: bytes::Bytes,
-        value: bytes::Bytes,
-        lease: LeaseId,
-    ) -> Result<(), ApplyError>;
+    fn put(&mut self, key: Bytes, value: Bytes, lease: LeaseId) -> Result<(), ApplyError>;
 
     /// Deletes a range. Returns the number of deleted keys and, if `needs_prev_kvs` is set, their
     /// last key-value pairs.
@@ -77,29 +83,124 @@ pub(crate) trait KeySpaceWriter: KeySpaceReader {
     fn end_comparisons(&mut self) {}
 }
 
+/// Decides whether the key-value pairs of a response are read immediately, later or never. This
+/// has no effect on the state.
+pub(crate) struct ResponseReads {
+    /// Whether a client of this member is waiting for the response.
+    is_local: bool,
+    /// How many more bytes may be read immediately.
+    remaining_bytes: u64,
+    /// The [`DeferredRead::op_number`] of the current operation.
+    op_number: usize,
+    pub(crate) deferred: Vec<DeferredRead>,
+}
+
+impl ResponseReads {
+    pub(crate) fn new(is_local: bool) -> ResponseReads {
+        let remaining_bytes = SMALL_MESSAGE_BYTES_MAX as u64;
+        ResponseReads { is_local, remaining_bytes, op_number: 0, deferred: Vec::new() }
+    }
+
+    /// Returns the response to a range request without its pairs, and records their read.
+    pub(crate) fn defer(
+        &mut self,
+        key_space: &impl KeySpaceReader,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, ApplyError> {
+        let response =
+            key_space.range(&pb::RangeRequest { count_only: true, ..request.clone() })?;
+        if response.count > 0 && !request.count_only {
+            self.deferred.push(DeferredRead {
+                op_number: self.op_number,
+                query: RangeQuery::new(request, key_space.next_revision()),
+                key_count: response.count as usize,
+            });
+        }
+        Ok(response)
+    }
+
+    /// Executes a range request of a transaction.
+    fn range(
+        &mut self,
+        key_space: &impl KeySpaceReader,
+        request: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, ApplyError> {
+        if !self.is_local {
+            let header = response_header(key_space.revision());
+            Ok(pb::RangeResponse { header, ..Default::default() })
+        } else if self.admit_immediate_read(key_space, request) {
+            key_space.range(request)
+        } else {
+            self.defer(key_space, request)
+        }
+    }
+
+    /// Handles the `prev_kv` option of a write. Returns whether the write must read the pairs.
+    fn request_prev_kvs(
+        &mut self,
+        key_space: &impl KeySpaceReader,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> Result<bool, ApplyError> {
+        if !self.is_local {
+            return Ok(false);
+        }
+
+        let request = pb::RangeRequest {
+            key: key.clone(),
+            range_end: range_end.clone(),
+            ..Default::default()
+        };
+        let is_immediate = self.admit_immediate_read(key_space, &request);
+        if !is_immediate {
+            self.defer(key_space, &request)?;
+        }
+        Ok(is_immediate)
+    }
+
+    /// Returns whether the whole range fits into the remaining bytes, and subtracts it if so.
+    fn admit_immediate_read(
+        &mut self,
+        key_space: &impl KeySpaceReader,
+        request: &pb::RangeRequest,
+    ) -> bool {
+        let sizes =
+            key_space.sizes(&KeyRange::from_wire(request.key.clone(), request.range_end.clone()));
+        let kv_bytes = if request.revision > 0 { sizes.stored_bytes } else { sizes.live_bytes };
+        let range_bytes = kv_bytes + sizes.keys * PAIR_OVERHEAD_BYTES;
+
+        let fits = range_bytes <= self.remaining_bytes;
+        if fits {
+            self.remaining_bytes -= range_bytes;
+        }
+        fits
+    }
+}
+
 /// Checks and executes a put.
 pub(crate) fn execute_put(
     key_space: &mut impl KeySpaceWriter,
-    request: pb::PutRequest,
-    is_local: bool,
+    mut request: pb::PutRequest,
+    reads: &mut ResponseReads,
 ) -> Result<pb::PutResponse, ApplyError> {
     check_lease_exists(key_space, &request)?;
-    let prev_kv = read_prev_kv_if_needed(key_space, &request, is_local)?;
+    let prev_kv = read_prev_kv_if_needed(key_space, &mut request, reads)?;
     if prev_kv.is_none() && (request.ignore_value || request.ignore_lease) {
         return Err(ApplyError::KeyNotFound);
     }
     write_put(key_space, request, prev_kv)
 }
 
-/// Executes a delete. Only the proposer (`is_local`) reads the previous key-value pairs.
+/// Executes a delete.
 pub(crate) fn execute_delete_range(
     key_space: &mut impl KeySpaceWriter,
     request: pb::DeleteRangeRequest,
-    is_local: bool,
+    reads: &mut ResponseReads,
 ) -> Result<pb::DeleteRangeResponse, ApplyError> {
+    let needs_prev_kvs =
+        request.prev_kv && reads.request_prev_kvs(key_space, &request.key, &request.range_end)?;
     let range = KeyRange::from_wire(request.key, request.range_end);
-    let DeletedRange { key_count, prev_kvs } =
-        key_space.delete_range(&range, request.prev_kv && is_local)?;
+    let DeletedRange { key_count, prev_kvs } = key_space.delete_range(&range, needs_prev_kvs)?;
     Ok(pb::DeleteRangeResponse {
         header: response_header(key_space.revision()),
         deleted: key_count,
@@ -107,21 +208,18 @@ pub(crate) fn execute_delete_range(
     })
 }
 
-/// Executes a transaction. Only the proposer (`is_local`) needs the results of range requests, so
-/// other members skip them.
+/// Executes a transaction.
 pub(crate) fn execute_txn(
     key_space: &mut impl KeySpaceWriter,
     request: pb::TxnRequest,
-    is_local: bool,
+    reads: &mut ResponseReads,
 ) -> Result<pb::TxnResponse, ApplyError> {
     let mut comparison_results = Vec::new();
     evaluate_comparisons(key_space, &request, &mut comparison_results)?;
     validate_ops(key_space, &request, &mut comparison_results.iter())?;
     key_space.end_comparisons();
 
-    let mut remaining_bytes = is_local.then_some(RESPONSE_BYTES_MAX);
-    let mut response =
-        execute_ops(key_space, request, &mut comparison_results.iter(), &mut remaining_bytes)?;
+    let mut response = execute_ops(key_space, request, &mut comparison_results.iter(), reads)?;
     response.header = response_header(key_space.revision());
     Ok(response)
 }
@@ -130,6 +228,7 @@ pub(crate) fn execute_txn(
 pub(crate) fn execute_read_only_txn(
     key_space: &impl KeySpaceReader,
     request: &pb::TxnRequest,
+    reads: &mut ResponseReads,
 ) -> Result<pb::TxnResponse, ApplyError> {
     let mut comparison_results = Vec::new();
     evaluate_comparisons(key_space, request, &mut comparison_results)?;
@@ -138,17 +237,12 @@ pub(crate) fn execute_read_only_txn(
     let succeeded = comparison_results[0];
     let ops = if succeeded { &request.success } else { &request.failure };
     let mut responses = Vec::with_capacity(ops.len());
-    let mut response_bytes = 0;
     for op in ops {
         let Some(TxnOp::RequestRange(range)) = &op.request else {
             unreachable!("the caller checked that the transaction is read-only");
         };
-        let response = key_space.range(range)?;
-        response_bytes += response.encoded_len();
-        responses.push(to_response_op(Response::ResponseRange(response)));
-        if response_bytes > RESPONSE_BYTES_MAX {
-            break;
-        }
+        reads.op_number += 1;
+        responses.push(to_response_op(Response::ResponseRange(reads.range(key_space, range)?)));
     }
 
     Ok(pb::TxnResponse { header: response_header(key_space.revision()), succeeded, responses })
@@ -312,14 +406,11 @@ fn check_lease_exists(
 }
 
 /// Executes the operations of the selected branches.
-///
-/// `remaining_bytes` is how much the response may still grow. It is `None` if no client will
-/// receive the key-value pairs, because this member is not the proposer or the limit is exceeded.
 fn execute_ops<'p>(
     key_space: &mut impl KeySpaceWriter,
     txn: pb::TxnRequest,
     comparison_results: &mut impl Iterator<Item = &'p bool>,
-    remaining_bytes: &mut Option<usize>,
+    reads: &mut ResponseReads,
 ) -> Result<pb::TxnResponse, ApplyError> {
     let succeeded =
         *comparison_results.next().expect("each executed transaction has a comparison result");
@@ -327,39 +418,29 @@ fn execute_ops<'p>(
     let mut responses = Vec::with_capacity(ops.len());
 
     for op in ops {
-        let needs_kvs = remaining_bytes.is_some();
+        reads.op_number += 1;
         let response = match op.request {
-            Some(TxnOp::RequestRange(range)) if needs_kvs => {
-                Response::ResponseRange(key_space.range(&range)?)
+            Some(TxnOp::RequestRange(range)) => {
+                Response::ResponseRange(reads.range(key_space, &range)?)
             }
-            Some(TxnOp::RequestRange(_)) => Response::ResponseRange(pb::RangeResponse {
-                header: response_header(key_space.revision()),
-                ..Default::default()
-            }),
-            Some(TxnOp::RequestPut(put)) => {
-                let prev_kv = read_prev_kv_if_needed(key_space, &put, needs_kvs)?;
+            Some(TxnOp::RequestPut(mut put)) => {
+                let prev_kv = read_prev_kv_if_needed(key_space, &mut put, reads)?;
                 Response::ResponsePut(write_put(key_space, put, prev_kv)?)
             }
             Some(TxnOp::RequestDeleteRange(delete)) => {
-                Response::ResponseDeleteRange(execute_delete_range(key_space, delete, needs_kvs)?)
+                Response::ResponseDeleteRange(execute_delete_range(key_space, delete, reads)?)
             }
             Some(TxnOp::RequestTxn(nested_txn)) => Response::ResponseTxn(execute_ops(
                 key_space,
                 nested_txn,
                 comparison_results,
-                remaining_bytes,
+                reads,
             )?),
             None => {
                 responses.push(pb::ResponseOp { response: None });
                 continue;
             }
         };
-
-        // A nested transaction has already subtracted the size of its own responses.
-        if !matches!(response, Response::ResponseTxn(_)) {
-            *remaining_bytes =
-                remaining_bytes.and_then(|bytes| bytes.checked_sub(response.encoded_len()));
-        }
         responses.push(to_response_op(response));
     }
 
@@ -367,13 +448,15 @@ fn execute_ops<'p>(
     Ok(pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses })
 }
 
-/// Returns the previous key-value pair if the put or its client needs it.
+/// Returns the previous key-value pair if the put or its response needs it now. Clears the put's
+/// `prev_kv` option if the response does not.
 fn read_prev_kv_if_needed(
     key_space: &impl KeySpaceReader,
-    put: &pb::PutRequest,
-    is_local: bool,
+    put: &mut pb::PutRequest,
+    reads: &mut ResponseReads,
 ) -> Result<Option<KeyValue>, ApplyError> {
-    if put.ignore_value || put.ignore_lease || (put.prev_kv && is_local) {
+    put.prev_kv = put.prev_kv && reads.request_prev_kvs(key_space, &put.key, &Bytes::new())?;
+    if put.ignore_value || put.ignore_lease || put.prev_kv {
         return key_space.get(&put.key);
     }
     Ok(None)

@@ -349,6 +349,7 @@ fn encode_without_header(reply: ApplyReply) -> Option<Vec<u8>> {
                     Some(reply.encode_to_vec())
                 })*
                 ApplyReply::Members(_) | ApplyReply::Done => None,
+                ApplyReply::Incomplete(..) => unreachable!("only the runtime creates this reply"),
             }
         };
     }

@@ -202,6 +202,11 @@ impl IndexItem {
         self.changes().find(|change| change.main <= revision).filter(KeyChange::is_live)
     }
 
+    /// Returns the last change before `revision`, unless that is a deletion.
+    pub(crate) fn last_put_before(&self, revision: Revision) -> Option<KeyChange> {
+        self.changes().find(|change| change.revision() < revision).filter(KeyChange::is_live)
+    }
+
     /// Returns the current state of the key.
     pub(crate) fn current_state(&self) -> Option<KeyState> {
         self.newest.is_live().then(|| self.newest.key_state())

@@ -44,7 +44,6 @@
 
 mod compaction;
 mod error;
-mod estimate;
 mod hash;
 mod history;
 mod index;
@@ -62,14 +61,13 @@ mod view;
 
 pub use compaction::{COMPACTION_STEP_ROWS, CompactionStep};
 pub use error::MvccError;
-pub use estimate::RangeEstimate;
 pub use hash::KvHash;
 pub use history::MvccEvent;
 pub use index::KeyIndex;
 pub use index_codec::IndexDecoder;
 pub use item::KeyState;
 pub use loader::{LoadedStore, StoreLoader};
-pub use range::RangeReply;
+pub use range::{RangeQuery, RangeReply};
 pub use range_chunks::RangeChunks;
 pub use sizes::{KeySizes, KeySummary};
 pub use store::MvccStore;

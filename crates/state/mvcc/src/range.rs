@@ -1,14 +1,20 @@
 //! Range requests (semantics 2), on a view or inside a transaction.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use mainstay_backend::{KeyValueRef, encode_key_value};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use mainstay_types::{KeyRange, Revision};
 use pb::range_request::{SortOrder, SortTarget};
+use prost::encoding::encoded_len_varint;
 
 use crate::error::MvccError;
 use crate::index::{KeyIndex, WalkStep};
-use crate::item::KeyState;
+use crate::item::{KeyChange, KeyState};
+
+/// Total size of the values that a sort by value holds in memory, unless two values are larger.
+const SORTED_VALUES_BYTES_MAX: usize = 4 << 20;
 
 /// Response to a range request, without its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,6 +58,24 @@ pub(crate) fn execute_range(
     source: &impl RangeSource,
     request: &pb::RangeRequest,
 ) -> Result<RangeReply, MvccError> {
+    let mut reply = count_range(source, request)?;
+    if request.count_only || reply.count == 0 {
+        return Ok(reply);
+    }
+
+    let query = RangeQuery::new(request, Revision::new(reply.revision + 1, 0));
+    let mut keys = query.select_keys(source)?;
+    reply.more = keys.len() > query.limit();
+    keys.truncate(query.limit());
+    reply.kvs = query.read_key_values(source, &keys)?;
+    Ok(reply)
+}
+
+/// Checks the requested revision, and returns a reply that has only its count and revision.
+pub(crate) fn count_range(
+    source: &impl RangeSource,
+    request: &pb::RangeRequest,
+) -> Result<RangeReply, MvccError> {
     let revision = source.revision();
     let read_revision =
         resolve_past_revision(request.revision, revision, source.compact_revision())?;
@@ -60,34 +84,11 @@ pub(crate) fn execute_range(
         None => source.index().count(&range),
         Some(read_revision) => source.index().count_at(&range, read_revision),
     };
-    let mut reply = RangeReply { count: count as i64, revision, ..RangeReply::default() };
-    if request.count_only || count == 0 {
-        return Ok(reply);
-    }
-
-    let plan = RangePlan::from_request(request);
-    let mut keys = Vec::with_capacity(plan.fetched_keys_max.min(plan.buffered_keys_max).min(count));
-    source.index().walk(&range, read_revision, &mut |key, state| {
-        let key = if request.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
-        keys.push((key, state));
-        prune_to_limit(request, &plan, &mut keys);
-        if keys.len() >= plan.fetched_keys_max { WalkStep::Stop } else { WalkStep::Continue }
-    });
-    if !plan.is_plain_scan {
-        filter_and_sort(request, &mut keys);
-    }
-
-    let limit = plan.limit.unwrap_or(usize::MAX);
-    reply.more = keys.len() > limit;
-    reply.kvs = match request.sort_target() {
-        SortTarget::Value => read_sorted_by_value(source, request, limit, &keys)?,
-        _ => read_key_values(source, plan.is_index_only, &keys[..limit.min(keys.len())])?,
-    };
-    Ok(reply)
+    Ok(RangeReply { count: count as i64, revision, ..RangeReply::default() })
 }
 
 /// Returns the past revision to read at, or `None` for the current one.
-pub(crate) fn resolve_past_revision(
+fn resolve_past_revision(
     requested_revision: i64,
     current_revision: i64,
     compact_revision: i64,
@@ -104,66 +105,292 @@ pub(crate) fn resolve_past_revision(
     Ok(Some(requested_revision))
 }
 
-/// The execution strategy for a range request.
-pub(crate) struct RangePlan {
-    /// Maximum number of keys to read from the index.
-    pub(crate) fetched_keys_max: usize,
-    /// Maximum number of fetched keys that are held in memory at a time.
-    pub(crate) buffered_keys_max: usize,
-    /// Maximum number of keys in the response, or `None` for no limit.
-    pub(crate) limit: Option<usize>,
-    /// Whether the result needs no filters and no sorting.
-    pub(crate) is_plain_scan: bool,
-    /// Whether the index suffices because no values are requested. The lease is then reported
-    /// as 0 (semantics 2.8).
-    pub(crate) is_index_only: bool,
+/// A key that belongs in a response.
+#[derive(Clone)]
+pub(crate) struct SelectedKey {
+    /// Empty if the row is read, because that contains the key.
+    key: Box<[u8]>,
+    put: KeyChange,
+    /// Length of the `KeyValue` in a response, with the tag and the length that precede it.
+    pub(crate) field_len: usize,
 }
 
-impl RangePlan {
-    pub(crate) fn from_request(request: &pb::RangeRequest) -> RangePlan {
-        let has_filters = request.min_mod_revision != 0
-            || request.max_mod_revision != 0
-            || request.min_create_revision != 0
-            || request.max_create_revision != 0;
-        let target = request.sort_target();
-        let order = request.sort_order();
-        let can_limit_early =
-            order == SortOrder::None || (target == SortTarget::Key && order == SortOrder::Ascend);
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-        let fetched_keys_max = match limit {
-            // One extra key reveals whether `more` must be set.
-            Some(limit) if can_limit_early && !has_filters => limit.saturating_add(1),
-            _ => usize::MAX,
-        };
+/// A range request at a fixed point in the history, which may lie inside a transaction. It selects
+/// the same key-value pairs in every view that contains this point.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RangeQuery {
+    request: pb::RangeRequest,
+    /// The first revision that the query does not see.
+    pub(crate) before: Revision,
+}
 
-        // Keys cannot be pruned during the walk if their order depends on the values.
-        let prune_limit = limit.filter(|_| target != SortTarget::Value);
-        RangePlan {
-            fetched_keys_max,
-            buffered_keys_max: prune_limit
-                .map_or(usize::MAX, |limit| limit.saturating_mul(2).saturating_add(1_024)),
-            limit,
-            // A sort target without an order sorts in ascending order (semantics 2.6).
-            is_plain_scan: !has_filters && can_limit_early && target == SortTarget::Key,
-            is_index_only: request.keys_only && target != SortTarget::Value,
+impl RangeQuery {
+    /// Fixes `request` at the revision that it names, or else just before `next_revision`. The
+    /// caller must have checked the requested revision, and must handle `count_only`.
+    pub fn new(request: &pb::RangeRequest, next_revision: Revision) -> RangeQuery {
+        let before = match request.revision {
+            ..=0 => next_revision,
+            revision => Revision::new(revision + 1, 0),
+        };
+        RangeQuery { request: request.clone(), before }
+    }
+
+    /// Returns how many of the `key_count` keys in the range may have to be examined, or `None` if
+    /// selecting keys requires their values.
+    pub fn examined_keys_max(&self, key_count: usize) -> Option<usize> {
+        if self.request.sort_target() == SortTarget::Value {
+            return None;
+        }
+        Some(if self.can_stop_at_limit() && !self.has_filters() {
+            key_count.min(self.limit())
+        } else {
+            key_count
+        })
+    }
+
+    /// Counts the matching keys, and returns the memory needed to sort them.
+    pub fn sort_memory_bytes(&self, index: &KeyIndex) -> usize {
+        if self.is_in_key_order() {
+            return 0;
+        }
+
+        let mut key_count = 0;
+        let mut total_bytes = 0;
+        let mut largest_entry_bytes = 0;
+        self.walk_matches(index, &mut |key, _| {
+            // Sorting needs a second list.
+            let entry_bytes =
+                2 * size_of::<SelectedKey>() + if self.is_index_only() { key.len() } else { 0 };
+            key_count += 1;
+            total_bytes += entry_bytes;
+            largest_entry_bytes = entry_bytes.max(largest_entry_bytes);
+            self.step_after(key_count)
+        });
+        total_bytes.min(self.buffered_keys_max().saturating_mul(largest_entry_bytes))
+    }
+
+    /// Returns the maximum number of keys in the response.
+    pub(crate) fn limit(&self) -> usize {
+        usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+    }
+
+    /// Returns whether the response has the order of the index.
+    pub(crate) fn is_in_key_order(&self) -> bool {
+        self.request.sort_target() == SortTarget::Key && !self.is_descending()
+    }
+
+    /// Moves the start of the range forward to `key`.
+    pub(crate) fn advance_to(&mut self, key: Bytes) {
+        self.request.key = key;
+    }
+
+    /// A sort target without an order sorts in ascending order (semantics 2.6).
+    fn is_descending(&self) -> bool {
+        self.request.sort_order() == SortOrder::Descend
+    }
+
+    /// Returns whether the index suffices because no values are requested. The lease is then
+    /// reported as 0 (semantics 2.8).
+    fn is_index_only(&self) -> bool {
+        self.request.keys_only && self.request.sort_target() != SortTarget::Value
+    }
+
+    fn has_filters(&self) -> bool {
+        self.request.min_mod_revision != 0
+            || self.request.max_mod_revision != 0
+            || self.request.min_create_revision != 0
+            || self.request.max_create_revision != 0
+    }
+
+    /// Without a sort order or a filter, etcd sorts only the first keys of the range.
+    fn can_stop_at_limit(&self) -> bool {
+        self.is_in_key_order()
+            || (self.request.sort_order() == SortOrder::None && !self.has_filters())
+    }
+
+    /// Returns whether to go on after `key_count` matches. One key beyond the limit reveals whether
+    /// `more` must be set.
+    pub(crate) fn step_after(&self, key_count: usize) -> WalkStep {
+        if key_count > self.limit() && self.can_stop_at_limit() {
+            WalkStep::Stop
+        } else {
+            WalkStep::Continue
         }
     }
-}
 
-/// Returns the encoded `KeyValue`s of `keys`, in the same order.
-pub(crate) fn read_key_values(
-    source: &impl RangeSource,
-    is_index_only: bool,
-    keys: &[(Bytes, KeyState)],
-) -> Result<Vec<Bytes>, MvccError> {
-    if is_index_only {
-        return Ok(keys.iter().map(|(key, state)| encode_from_index(key, state)).collect());
+    /// Returns the number of keys at which a sort drops those that the limit excludes.
+    fn buffered_keys_max(&self) -> usize {
+        self.limit().saturating_mul(2).saturating_add(1_024)
     }
-    if let [(_, state)] = keys {
-        return Ok(vec![source.value(state.mod_revision)?]);
+
+    /// Visits the keys that pass the revision filters, in key order.
+    fn walk_matches(&self, index: &KeyIndex, visit: &mut impl FnMut(&[u8], KeyChange) -> WalkStep) {
+        let request = &self.request;
+        let is_within = |value: i64, min: i64, max: i64| {
+            (max == 0 || value <= max) && (min == 0 || value >= min)
+        };
+        let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
+        index.walk_puts(&range, self.before, &mut |key, put| {
+            let is_match =
+                is_within(put.revision().main, request.min_mod_revision, request.max_mod_revision)
+                    && is_within(
+                        put.create_revision,
+                        request.min_create_revision,
+                        request.max_create_revision,
+                    );
+            if is_match { visit(key, put) } else { WalkStep::Continue }
+        });
     }
-    let revisions: Vec<_> = keys.iter().map(|(_, state)| state.mod_revision).collect();
-    source.values(&revisions)
+
+    /// Like [`RangeQuery::walk_matches`], but stops at the first error.
+    pub(crate) fn try_walk_matches(
+        &self,
+        index: &KeyIndex,
+        visit: &mut impl FnMut(&[u8], KeyChange) -> Result<WalkStep, MvccError>,
+    ) -> Result<(), MvccError> {
+        let mut result = Ok(());
+        self.walk_matches(index, &mut |key, put| {
+            visit(key, put).unwrap_or_else(|error| {
+                result = Err(error);
+                WalkStep::Stop
+            })
+        });
+        result
+    }
+
+    /// Returns [`SelectedKey::field_len`]. Reads the row only if the index cannot tell.
+    pub(crate) fn field_len(
+        &self,
+        source: &impl RangeSource,
+        key: &[u8],
+        put: KeyChange,
+    ) -> Result<usize, MvccError> {
+        let len = if self.is_index_only() {
+            put.row_len_without_value(key)
+        } else if self.request.keys_only {
+            read_without_value(source, put.revision())?.len()
+        } else if let Some(row_len) = put.row_len(key) {
+            row_len
+        } else {
+            source.value(put.revision())?.len()
+        };
+        Ok(1 + encoded_len_varint(len as u64) + len)
+    }
+
+    pub(crate) fn select_key(
+        &self,
+        source: &impl RangeSource,
+        key: &[u8],
+        put: KeyChange,
+    ) -> Result<SelectedKey, MvccError> {
+        let field_len = self.field_len(source, key, put)?;
+        let key = if self.is_index_only() { key.into() } else { Box::default() };
+        Ok(SelectedKey { key, put, field_len })
+    }
+
+    /// Returns the keys of the response in order. If the limit excludes any keys, some of those
+    /// follow.
+    pub(crate) fn select_keys(
+        &self,
+        source: &impl RangeSource,
+    ) -> Result<Vec<SelectedKey>, MvccError> {
+        let mut keys = Vec::new();
+        self.try_walk_matches(source.index(), &mut |key, put| {
+            keys.push(self.select_key(source, key, put)?);
+            if keys.len() >= self.buffered_keys_max() {
+                self.sort(source, &mut keys)?;
+                keys.truncate(self.limit() + 1);
+                if self.request.sort_target() == SortTarget::Key {
+                    // Restore ascending order, which the next sort expects.
+                    keys.reverse();
+                }
+            }
+            Ok(self.step_after(keys.len()))
+        })?;
+
+        self.sort(source, &mut keys)?;
+        Ok(keys)
+    }
+
+    /// Sorts by the requested target. Ties stay in key order. etcd's sort preserves that order only
+    /// for up to twelve keys.
+    fn sort(&self, source: &impl RangeSource, keys: &mut [SelectedKey]) -> Result<(), MvccError> {
+        let direction = if self.is_descending() { -1 } else { 1 };
+        match self.request.sort_target() {
+            SortTarget::Key if self.is_descending() => keys.reverse(),
+            SortTarget::Key => {}
+            SortTarget::Version => keys.sort_by_key(|key| direction * key.put.version()),
+            SortTarget::Create => keys.sort_by_key(|key| direction * key.put.create_revision),
+            SortTarget::Mod => keys.sort_by_key(|key| direction * key.put.revision().main),
+            SortTarget::Value => self.sort_by_value(source, keys)?,
+        }
+        Ok(())
+    }
+
+    /// Sorts values that may not fit into memory together. This is a merge sort that holds one
+    /// value per run, and uses as many runs as [`SORTED_VALUES_BYTES_MAX`] allows.
+    fn sort_by_value(
+        &self,
+        source: &impl RangeSource,
+        keys: &mut [SelectedKey],
+    ) -> Result<(), MvccError> {
+        if keys.len() < 2 {
+            return Ok(());
+        }
+
+        let largest_bytes = keys.iter().map(|key| key.put.bytes as usize).fold(0, usize::max);
+        let run_count = SORTED_VALUES_BYTES_MAX / (largest_bytes + size_of::<SelectedKey>());
+        let run_len = keys.len().div_ceil(run_count.max(2));
+        for run in keys.chunks_mut(run_len) {
+            self.sort_by_value(source, run)?;
+        }
+
+        let read_sort_key = |position: usize| -> Result<_, MvccError> {
+            let revision = keys[position].put.revision();
+            // The copy releases the page that contains the value.
+            let value = decode_row(revision, source.value(revision)?)?.value.to_vec();
+            let tie_breaker = if self.is_descending() { keys.len() - position } else { position };
+            Ok((value, tie_breaker))
+        };
+        let mut run_heads = BTreeMap::new();
+        for position in (0..keys.len()).step_by(run_len) {
+            run_heads.insert(read_sort_key(position)?, position);
+        }
+
+        let pop_next = if self.is_descending() { BTreeMap::pop_last } else { BTreeMap::pop_first };
+        let mut sorted_keys = Vec::with_capacity(keys.len());
+        while let Some((_, position)) = pop_next(&mut run_heads) {
+            sorted_keys.push(keys[position].clone());
+            let next_position = position + 1;
+            if next_position < keys.len() && next_position % run_len != 0 {
+                run_heads.insert(read_sort_key(next_position)?, next_position);
+            }
+        }
+        keys.swap_with_slice(&mut sorted_keys);
+        Ok(())
+    }
+
+    /// Returns the encoded `KeyValue`s of `keys`, in the same order.
+    pub(crate) fn read_key_values(
+        &self,
+        source: &impl RangeSource,
+        keys: &[SelectedKey],
+    ) -> Result<Vec<Bytes>, MvccError> {
+        if self.is_index_only() {
+            return Ok(keys
+                .iter()
+                .map(|key| encode_from_index(&key.key, &key.put.key_state()))
+                .collect());
+        }
+        if self.request.keys_only {
+            return keys.iter().map(|key| read_without_value(source, key.put.revision())).collect();
+        }
+        if let [key] = keys {
+            return Ok(vec![source.value(key.put.revision())?]);
+        }
+        let revisions: Vec<_> = keys.iter().map(|key| key.put.revision()).collect();
+        source.values(&revisions)
+    }
 }
 
 /// Encodes a `KeyValue` without value and lease, which the index does not store.
@@ -177,87 +404,15 @@ fn encode_from_index(key: &[u8], state: &KeyState) -> Bytes {
     })
 }
 
-/// Applies the revision filters, and sorts by any target except the value. Ties stay in key order.
-/// etcd's sort preserves that order only for up to twelve keys.
-pub(crate) fn filter_and_sort<T>(request: &pb::RangeRequest, keys: &mut Vec<(T, KeyState)>) {
-    let is_within_bounds =
-        |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
-    keys.retain(|(_, state)| {
-        is_within_bounds(
-            state.mod_revision.main,
-            request.min_mod_revision,
-            request.max_mod_revision,
-        ) && is_within_bounds(
-            state.create_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        )
-    });
-
-    let sort_direction = if request.sort_order() == SortOrder::Descend { -1 } else { 1 };
-    match request.sort_target() {
-        SortTarget::Key if sort_direction < 0 => keys.reverse(),
-        SortTarget::Key | SortTarget::Value => {}
-        SortTarget::Version => keys.sort_by_key(|(_, state)| sort_direction * state.version),
-        SortTarget::Create => keys.sort_by_key(|(_, state)| sort_direction * state.create_revision),
-        SortTarget::Mod => keys.sort_by_key(|(_, state)| sort_direction * state.mod_revision.main),
-    }
-}
-
-/// Drops the keys that the limit will exclude, once [`RangePlan::buffered_keys_max`] keys are
-/// buffered.
-pub(crate) fn prune_to_limit<T>(
-    request: &pb::RangeRequest,
-    plan: &RangePlan,
-    keys: &mut Vec<(T, KeyState)>,
-) {
-    if let Some(limit) = plan.limit.filter(|_| keys.len() >= plan.buffered_keys_max) {
-        filter_and_sort(request, keys);
-        // One extra key reveals whether `more` must be set.
-        keys.truncate(limit + 1);
-        if request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Descend {
-            // Restore ascending order, which the next `filter_and_sort` expects.
-            keys.reverse();
-        }
-    }
-}
-
 /// Returns a copy of a small value, which would otherwise keep its whole page in memory.
 pub(crate) fn detach_from_page(value: Bytes) -> Bytes {
     if value.len() < 2_048 { Bytes::copy_from_slice(&value) } else { value }
 }
 
-/// Reads the encoded `KeyValue`s of `keys`, sorts them by value, and returns the first `limit`.
-fn read_sorted_by_value(
-    source: &impl RangeSource,
-    request: &pb::RangeRequest,
-    limit: usize,
-    keys: &[(Bytes, KeyState)],
-) -> Result<Vec<Bytes>, MvccError> {
-    let kvs = read_key_values(source, false, keys)?;
-    let mut indices: Vec<usize> = (0..keys.len()).collect();
-    let decode_value = |index: &usize| KeyValueRef::decode(&kvs[*index]).map(|kv| kv.value);
-    match request.sort_order() {
-        SortOrder::Descend => indices.sort_by(|a, b| decode_value(b).cmp(&decode_value(a))),
-        SortOrder::Ascend | SortOrder::None => {
-            indices.sort_by(|a, b| decode_value(a).cmp(&decode_value(b)))
-        }
-    }
-
-    let encode_kv = |index: usize| {
-        let (_, state) = &keys[index];
-        if request.keys_only {
-            strip_value(state.mod_revision, &kvs[index])
-        } else {
-            Ok(kvs[index].clone())
-        }
-    };
-    indices.into_iter().take(limit).map(encode_kv).collect()
-}
-
-fn strip_value(revision: Revision, encoded_kv: &[u8]) -> Result<Bytes, MvccError> {
+fn read_without_value(source: &impl RangeSource, revision: Revision) -> Result<Bytes, MvccError> {
+    let row = source.value(revision)?;
     let decode_error = MvccError::Row { revision, problem: "not a key-value" };
-    let kv = KeyValueRef::decode(encoded_kv).ok_or(decode_error)?;
+    let kv = KeyValueRef::decode(&row).ok_or(decode_error)?;
     Ok(encode_key_value(&KeyValueRef { value: b"", ..kv }))
 }
 

@@ -5,108 +5,92 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_proto::etcdserverpb::range_request::SortTarget;
-use mainstay_types::KeyRange;
+use mainstay_types::Revision;
 use mainstay_types::limits::RANGE_CHUNK_KEYS_MAX;
-use prost::encoding::encoded_len_varint;
 
 use crate::error::MvccError;
 use crate::index::WalkStep;
-use crate::item::{KeyChange, KeyState};
-use crate::range::{
-    RangePlan, RangeReply, filter_and_sort, prune_to_limit, read_key_values, resolve_past_revision,
-};
+use crate::range::{RangeQuery, RangeReply, SelectedKey, count_range};
 use crate::view::View;
 
 /// A cursor that reads the key-value pairs of a range response in chunks.
 pub struct RangeChunks {
     view: Arc<View>,
-    /// The unread part of the range, which starts at the next key.
-    range: KeyRange,
-    /// The main revision that is read.
-    read_revision: i64,
-    keys_only: bool,
+    /// If the response is in key order, the query's range starts at the next key.
+    query: RangeQuery,
+    is_truncated: bool,
     remaining_keys: usize,
     remaining_bytes: usize,
-    /// The unread keys of a request that sorts or filters.
-    sorted_keys: Option<std::vec::IntoIter<(SortedKey, KeyState)>>,
-}
-
-/// An unread key of a request that sorts or filters.
-struct SortedKey {
-    /// Empty unless the request is keys-only, because otherwise the row supplies the key.
-    key: Bytes,
-    /// Length of the key's `kvs` field in the response.
-    field_len: usize,
+    /// The unread keys of a response that is not in key order.
+    sorted_keys: Option<std::vec::IntoIter<SelectedKey>>,
 }
 
 impl RangeChunks {
-    /// Returns the response without its `kvs`, and a cursor that reads them. Returns `None` if
-    /// the request sorts by value or only counts, or if the length of a row is unknown.
+    /// Returns the response without its `kvs`, and a cursor that reads them.
     ///
     /// # Errors
-    /// Fails if the revision is compacted or in the future.
+    /// Fails if the revision is compacted or in the future, or if a row cannot be read.
     pub fn plan(
         view: Arc<View>,
         request: &pb::RangeRequest,
-    ) -> Result<Option<(RangeReply, RangeChunks)>, MvccError> {
-        let read_revision =
-            resolve_past_revision(request.revision, view.revision, view.compact_revision)?
-                .unwrap_or(view.revision);
-        let plan = RangePlan::from_request(request);
-        if request.sort_target() == SortTarget::Value || request.count_only {
-            return Ok(None);
-        }
+    ) -> Result<(RangeReply, RangeChunks), MvccError> {
+        let reply = count_range(&*view, request)?;
+        let query = RangeQuery::new(request, Revision::new(view.revision + 1, 0));
+        let chunks = if request.count_only {
+            RangeChunks::empty(view, query)
+        } else {
+            RangeChunks::new(view, query)?
+        };
+        Ok((RangeReply { more: chunks.is_truncated, ..reply }, chunks))
+    }
 
-        let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-        let count = view.index.count_at(&range, read_revision);
-        let limit = plan.limit.unwrap_or(usize::MAX);
-        let keys_only = plan.is_index_only;
+    /// Selects and measures the pairs of `query`, whose point in the history `view` must contain.
+    /// Allocates [`RangeQuery::sort_memory_bytes`].
+    ///
+    /// # Errors
+    /// Fails if a row is damaged or cannot be read.
+    pub fn new(view: Arc<View>, query: RangeQuery) -> Result<RangeChunks, MvccError> {
+        let mut chunks = RangeChunks::empty(view, query);
+        let view = &*chunks.view;
+        let query = &chunks.query;
 
-        let mut sorted_keys = (!plan.is_plain_scan).then(|| {
-            Vec::with_capacity(count.min(plan.fetched_keys_max).min(plan.buffered_keys_max))
-        });
         let mut key_count = 0;
-        // Becomes `None` if the length of any row is unknown.
-        let mut total_bytes = Some(0);
-        view.index.walk_puts(&range, Some(read_revision), &mut |key, put| {
-            let len = field_len(key, put, keys_only);
-            key_count += 1;
-            total_bytes = total_bytes.zip(len).map(|(sum, len)| sum + len);
-            let Some(sorted_keys) = &mut sorted_keys else {
-                return if key_count < limit { WalkStep::Continue } else { WalkStep::Stop };
-            };
-            let key = if keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
-            sorted_keys.push((SortedKey { key, field_len: len.unwrap_or(0) }, put.key_state()));
-            prune_to_limit(request, &plan, sorted_keys);
-            if key_count < plan.fetched_keys_max { WalkStep::Continue } else { WalkStep::Stop }
-        });
-
-        let Some(mut remaining_bytes) = total_bytes else { return Ok(None) };
-        let mut matching_key_count = count;
-        if let Some(sorted_keys) = &mut sorted_keys {
-            filter_and_sort(request, sorted_keys);
-            matching_key_count = sorted_keys.len();
-            sorted_keys.truncate(limit);
-            remaining_bytes = sorted_keys.iter().map(|(key, _)| key.field_len).sum();
+        if query.is_in_key_order() {
+            query.try_walk_matches(&view.index, &mut |key, put| {
+                key_count += 1;
+                if key_count <= query.limit() {
+                    chunks.remaining_bytes += query.field_len(view, key, put)?;
+                }
+                Ok(query.step_after(key_count))
+            })?;
+        } else {
+            let mut keys = query.select_keys(view)?;
+            key_count = keys.len();
+            keys.truncate(query.limit());
+            keys.shrink_to_fit();
+            chunks.remaining_bytes = keys.iter().map(|key| key.field_len).sum();
+            chunks.sorted_keys = Some(keys.into_iter());
         }
 
-        let reply = RangeReply {
-            kvs: Vec::new(),
-            more: matching_key_count > limit,
-            count: count as i64,
-            revision: view.revision,
-        };
-        let chunks = RangeChunks {
+        chunks.is_truncated = key_count > query.limit();
+        chunks.remaining_keys = key_count.min(query.limit());
+        Ok(chunks)
+    }
+
+    fn empty(view: Arc<View>, query: RangeQuery) -> RangeChunks {
+        RangeChunks {
             view,
-            range,
-            read_revision,
-            keys_only,
-            remaining_keys: matching_key_count.min(limit),
-            remaining_bytes,
-            sorted_keys: sorted_keys.map(Vec::into_iter),
-        };
-        Ok(Some((reply, chunks)))
+            query,
+            is_truncated: false,
+            remaining_keys: 0,
+            remaining_bytes: 0,
+            sorted_keys: None,
+        }
+    }
+
+    /// Returns whether the limit excluded further matching keys.
+    pub fn is_truncated(&self) -> bool {
+        self.is_truncated
     }
 
     /// Returns the number of unread keys.
@@ -122,7 +106,9 @@ impl RangeChunks {
     /// Switches to a newer view, so that the old one stops pinning database pages. Returns
     /// `false` and keeps the old view if the revision being read has been compacted.
     pub fn switch_view(&mut self, view: Arc<View>) -> bool {
-        let has_revision = (view.compact_revision..=view.revision).contains(&self.read_revision);
+        let before = self.query.before;
+        let has_revision =
+            view.compact_revision < before.main && before <= Revision::new(view.revision + 1, 0);
         if has_revision {
             self.view = view;
         }
@@ -140,42 +126,33 @@ impl RangeChunks {
         let mut chunk_bytes = 0;
 
         if let Some(sorted_keys) = &mut self.sorted_keys {
-            for (SortedKey { key, field_len }, state) in sorted_keys.take(keys_max) {
-                chunk_keys.push((key, state));
-                chunk_bytes += field_len;
+            for key in sorted_keys.take(keys_max) {
+                chunk_bytes += key.field_len;
+                chunk_keys.push(key);
                 if chunk_bytes >= bytes_max {
                     break;
                 }
             }
-            self.remaining_bytes -= chunk_bytes;
-            self.remaining_keys = sorted_keys.len();
-            return read_key_values(&*self.view, self.keys_only, &chunk_keys);
-        }
-
-        let mut next_key = None;
-        self.view.index.walk_puts(&self.range, Some(self.read_revision), &mut |key, put| {
-            if chunk_keys.len() == keys_max || chunk_bytes >= bytes_max.max(1) {
-                next_key = Some(Bytes::copy_from_slice(key));
-                return WalkStep::Stop;
+        } else {
+            let mut next_key = None;
+            self.query.try_walk_matches(&self.view.index, &mut |key, put| {
+                if chunk_keys.len() == keys_max || chunk_bytes >= bytes_max.max(1) {
+                    next_key = Some(Bytes::copy_from_slice(key));
+                    return Ok(WalkStep::Stop);
+                }
+                let key = self.query.select_key(&*self.view, key, put)?;
+                chunk_bytes += key.field_len;
+                chunk_keys.push(key);
+                Ok(WalkStep::Continue)
+            })?;
+            match next_key {
+                Some(next_key) => self.query.advance_to(next_key),
+                None => self.remaining_keys = chunk_keys.len(),
             }
-            chunk_bytes += field_len(key, put, self.keys_only).unwrap_or(0);
-            let key = if self.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
-            chunk_keys.push((key, put.key_state()));
-            WalkStep::Continue
-        });
+        }
 
         self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk_bytes);
         self.remaining_keys -= chunk_keys.len();
-        match next_key {
-            Some(next_key) => self.range.start = next_key,
-            None => self.remaining_keys = 0,
-        }
-        read_key_values(&*self.view, self.keys_only, &chunk_keys)
+        self.query.read_key_values(&*self.view, &chunk_keys)
     }
-}
-
-/// Returns the length of a `KeyValue` with the tag and the length that precede it in a response.
-fn field_len(key: &[u8], put: KeyChange, keys_only: bool) -> Option<usize> {
-    let len = if keys_only { put.row_len_without_value(key) } else { put.row_len(key)? };
-    Some(1 + encoded_len_varint(len as u64) + len)
 }

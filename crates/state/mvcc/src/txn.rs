@@ -96,7 +96,8 @@ impl<'s> WriteTxn<'s> {
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
         self.increment_read_count();
         let Some(state) = self.store.index.get(key) else { return Ok(None) };
-        decode_row(state.mod_revision, self.value(state.mod_revision)?).map(Some)
+        let row = range::detach_from_page(self.value(state.mod_revision)?);
+        decode_row(state.mod_revision, row).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value
@@ -212,7 +213,13 @@ impl<'s> WriteTxn<'s> {
         FinishedTxn { revision, rows: self.rows, counts }
     }
 
-    fn next_revision(&self) -> Revision {
+    /// Returns the key index, which contains this transaction's changes so far.
+    pub fn key_index(&self) -> &crate::KeyIndex {
+        &self.store.index
+    }
+
+    /// Returns the revision that the next change will receive.
+    pub fn next_revision(&self) -> Revision {
         Revision::new(self.main_revision, self.rows.len() as i64)
     }
 }

@@ -180,11 +180,19 @@ fn group_keys_by_child<K: AsRef<[u8]>>(branch: &PageView<'_>, keys: &[K]) -> Vec
 /// Looks up `keys` in a leaf. Nested buckets count as missing.
 fn search_leaf<K: AsRef<[u8]>>(page: &Page, keys: &[K], values: &mut [Option<Bytes>]) {
     let view = page.view();
-    for (key, value) in keys.iter().zip(values) {
+    for (key, value) in keys.iter().zip(&mut *values) {
         if let Ok(i) = view.search(key.as_ref())
             && view.flags(i) == 0
         {
             *value = Some(page.value(i));
+        }
+    }
+
+    // A value keeps its whole leaf in memory, which may be mostly large values of other keys.
+    let value_bytes: usize = values.iter().flatten().map(Bytes::len).sum();
+    if value_bytes < page.size_bytes() / 4 {
+        for value in values.iter_mut().flatten() {
+            *value = Bytes::copy_from_slice(value);
         }
     }
 }

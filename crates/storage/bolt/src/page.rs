@@ -366,6 +366,11 @@ impl Page {
         Ok(Self { id, kind, count, bytes })
     }
 
+    /// Returns the size of the node, overflow pages included.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Reads the page of an inline bucket, which follows the bucket header in the value.
     pub(crate) fn parse_inline(value: &Bytes) -> Result<Self, PageError> {
         if value.len() < BUCKET_HEADER_BYTES + PAGE_HEADER_BYTES {

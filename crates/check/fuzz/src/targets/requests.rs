@@ -124,8 +124,8 @@ fn handle_txn(
     check::validate_txn(&request, TXN_OPS_DEFAULT)?;
 
     if classify::is_read_only(&request) {
-        match classify::execute_read_only_txn(&member.state_machine.view(), &request) {
-            Ok(response) => outcome.add_magnitude(response.responses.len()),
+        match classify::execute_read_only_txn(member.state_machine.view(), &request) {
+            Ok((response, _)) => outcome.add_magnitude(response.responses.len()),
             Err(error) => outcome.add_text(&error.to_string()),
         }
     }

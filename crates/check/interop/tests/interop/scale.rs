@@ -63,7 +63,7 @@ async fn range(client: &Client, request: pb::RangeRequest) -> pb::RangeResponse 
     client.kv().range(request).await.expect("the range succeeds").into_inner()
 }
 
-/// Runs a range inside a transaction, where the response is built in full rather than in chunks.
+/// Runs a range inside a transaction.
 async fn range_in_txn(client: &Client, request: pb::RangeRequest) -> pb::RangeResponse {
     let response = client
         .kv()
@@ -104,7 +104,7 @@ async fn compact(client: &Client, revision: i64) {
 /// The responses must match even if the client stops reading while the keys are compacted.
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "the cases share one large data set")]
-async fn chunked_range_response_matches_unchunked_response() {
+async fn chunked_range_response_matches_txn_response() {
     let directory = TestDirectory::new("pieces");
     let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .run()
@@ -292,7 +292,7 @@ pub(crate) fn txn_request(ops: Vec<Op>) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn write_is_rejected_if_its_response_would_exceed_memory_limit() {
+async fn large_txn_and_delete_responses_are_served_under_small_memory_limit() {
     let directory = TestDirectory::new("large-responses");
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.flag("--limits=memory-bytes=64MiB").run().expect("Mainstay is built");
@@ -315,17 +315,7 @@ async fn write_is_rejected_if_its_response_would_exceed_memory_limit() {
         .into_inner();
     assert!(watch.message().await.expect("the stream is open").expect("a response").created);
 
-    let delete_all =
-        pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
-    let nested_delete =
-        Op::RequestTxn(txn_request(vec![Op::RequestDeleteRange(delete_all.clone())]));
-    for error in [
-        client.kv().delete_range(delete_all).await.err(),
-        client.kv().txn(txn_request(vec![nested_delete])).await.err(),
-        client.kv().txn(txn_request(vec![Op::RequestRange(all_keys_request())])).await.err(),
-    ] {
-        assert!(error.expect("the request is rejected").message().contains("limit of 67 MB"));
-    }
+    assert_eq!(range_in_txn(&client, all_keys_request()).await.kvs.len(), 8_000);
     assert_eq!(range(&client, all_keys_request()).await.kvs.len(), 8_000);
     assert_eq!(
         range_in_txn(&client, pb::RangeRequest { limit: 1, sort_order: 2, ..all_keys_request() })
@@ -335,7 +325,10 @@ async fn write_is_rejected_if_its_response_would_exceed_memory_limit() {
         1
     );
 
-    delete_range(&client, "k", "l").await;
+    let delete_all =
+        pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    let deletion = client.kv().delete_range(delete_all).await.expect("the deletion succeeds");
+    assert_eq!(deletion.into_inner().prev_kvs.len(), 8_000);
     let cancellation = watch.message().await.expect("the stream is open").expect("a response");
     assert!(
         cancellation.cancel_reason.contains("previous values"),

@@ -63,8 +63,7 @@ impl RunningNode {
             ..Default::default()
         };
 
-        let plan = RangeChunks::plan(view, &request).expect("the view has the revision");
-        let (reply, chunks) = plan.expect("the index has the length of each small row");
+        let (reply, chunks) = RangeChunks::plan(view, &request).expect("the view has the revision");
         let announced_bytes = chunks.remaining_bytes();
         let install_count = self.snapshots.install_count;
         Some(ChunkedRangeRead { request, reply, chunks, announced_bytes, install_count })
@@ -114,9 +113,7 @@ impl RunningNode {
         }
         request.limit = list.chunks.remaining_keys() as i64;
 
-        if let Some((_, chunks)) = RangeChunks::plan(self.handle().view(), &request)? {
-            list.chunks = chunks;
-        }
+        (_, list.chunks) = RangeChunks::plan(self.handle().view(), &request)?;
         Ok(())
     }
 }

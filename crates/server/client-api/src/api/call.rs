@@ -18,9 +18,14 @@ use mainstay_grpc::{Status, errors};
 use mainstay_insight::InsightCollector;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_member_runtime::WatchClient;
-use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
+use mainstay_types::limits::{LARGE_RESPONSE_BYTES, SMALL_MESSAGE_BYTES_MAX};
 
 use super::chunks::ResponseChunks;
+
+/// The memory that a response may use without a reservation: a small message and its rows.
+pub(crate) const SMALL_RESPONSE_MEMORY_BYTES: usize = 2 * SMALL_MESSAGE_BYTES_MAX;
+/// Size of the field names and numbers of a key-value pair in JSON.
+const JSON_PAIR_OVERHEAD_BYTES: usize = 128;
 
 /// The client at the other end of a connection.
 #[derive(Debug, Default)]
@@ -95,6 +100,22 @@ pub(crate) enum Protocol {
     Converted,
 }
 
+impl Protocol {
+    /// Returns the memory needed to build a message or chunk with `key_count` key-value pairs,
+    /// whose length in protobuf is `len`.
+    pub(crate) fn response_memory_bytes(self, len: usize, key_count: usize) -> usize {
+        // Rows are released as soon as they are copied into the message.
+        let row_bytes = len.min(LARGE_RESPONSE_BYTES);
+        let json_len = len / 3 * 4 + key_count * JSON_PAIR_OVERHEAD_BYTES;
+        let conversion_bytes = match self {
+            Protocol::Grpc => 0,
+            // The JSON is copied when its buffer grows, and into a WebSocket frame.
+            Protocol::Json | Protocol::Converted => 2 * json_len,
+        };
+        row_bytes + len + conversion_bytes
+    }
+}
+
 /// The context of an RPC that is being served.
 pub(crate) struct RpcCall {
     /// The method being called, including its access level.
@@ -163,13 +184,6 @@ impl RpcCall {
         Ok(reservation.attach(Bytes::copy_from_slice(&request)))
     }
 
-    /// Returns the memory needed to build a response from database rows that total `row_bytes`.
-    /// This covers the rows, the protobuf message and, for protocols other than gRPC, the converted
-    /// copy of that message.
-    pub(crate) fn response_memory_bytes(&self, row_bytes: usize) -> usize {
-        row_bytes.saturating_mul(if self.protocol == Protocol::Grpc { 2 } else { 4 })
-    }
-
     /// Waits until `bytes` of memory are reserved for the response, releasing any earlier
     /// reservation. Small responses need no reservation.
     ///
@@ -189,7 +203,7 @@ impl RpcCall {
     /// Like [`RpcCall::reserve_response_memory`], but returns `false` instead of waiting.
     pub(crate) fn try_reserve_response_memory(&self, bytes: usize) -> bool {
         self.response_reservation.take();
-        if bytes <= self.response_memory_bytes(SMALL_MESSAGE_BYTES_MAX) {
+        if bytes <= SMALL_RESPONSE_MEMORY_BYTES {
             return true;
         }
 
@@ -202,8 +216,16 @@ impl RpcCall {
         true
     }
 
+    /// Records that the reserved memory is now allocated, so that it is not counted twice.
+    pub(crate) fn mark_response_memory_allocated(&self) {
+        if let Some(mut reservation) = self.response_reservation.take() {
+            reservation.resize(reservation.bytes());
+            self.response_reservation.set(Some(reservation));
+        }
+    }
+
     /// Returns whether a response of `bytes` fits in the memory budget. Tries to grow the
-    /// reservation if the response is larger than estimated.
+    /// reservation if the response is larger.
     pub(crate) fn try_fit_response(&self, bytes: usize) -> bool {
         if bytes <= SMALL_MESSAGE_BYTES_MAX {
             return true;

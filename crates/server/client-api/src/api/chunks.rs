@@ -7,7 +7,6 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use mainstay_env_os::threads;
 use mainstay_grpc::Status;
-use mainstay_limits::memory::MemoryReservation;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -46,7 +45,6 @@ pub(crate) type ChunkSender = mpsc::Sender<Result<Bytes, Status>>;
 /// The unsent chunks of a response. Dropping this value aborts the task that reads them.
 pub(crate) struct ResponseChunks {
     remaining_bytes: usize,
-    reservation: Arc<MemoryReservation>,
     receiver: mpsc::Receiver<Result<Bytes, Status>>,
     _task: AbortOnDropHandle<()>,
 }
@@ -55,12 +53,11 @@ impl ResponseChunks {
     /// Spawns a task that must send exactly `total_bytes`. At most one chunk is buffered.
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         total_bytes: usize,
-        reservation: Arc<MemoryReservation>,
         send_chunks: impl FnOnce(ChunkSender) -> F,
     ) -> ResponseChunks {
         let (sender, receiver) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(threads::spawn_local(send_chunks(sender)));
-        ResponseChunks { remaining_bytes: total_bytes, reservation, receiver, _task: task }
+        ResponseChunks { remaining_bytes: total_bytes, receiver, _task: task }
     }
 
     pub(crate) fn remaining_bytes(&self) -> usize {
@@ -85,6 +82,6 @@ impl ResponseChunks {
         };
 
         self.remaining_bytes -= chunk.len();
-        Poll::Ready(Ok(Some(super::bytes_with_owner(chunk, Arc::clone(&self.reservation)))))
+        Poll::Ready(Ok(Some(chunk)))
     }
 }

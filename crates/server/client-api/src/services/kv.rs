@@ -4,28 +4,28 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use mainstay_apply::deferred::{DeferredReads, encode_length_prefix};
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_grpc::{Status, errors};
-use mainstay_limits::memory::MemoryReservation;
 use mainstay_member_runtime::DiskState;
-use mainstay_mvcc::{RangeEstimate, RangeReply};
-use mainstay_proto::{Message as _, etcdserverpb as pb};
+use mainstay_mvcc::RangeReply;
+use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{
-    GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_BYTES_MAX, SHARD_RANGE_KEYS_MAX,
-    SMALL_MESSAGE_BYTES_MAX,
+    GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_KEYS_MAX, SMALL_MESSAGE_BYTES_MAX,
 };
+use pb::range_request::SortTarget;
 use pb::request_op::Request as Op;
+use pb::response_op::Response;
 
 use super::Services;
 use super::codec::{decode, decode_error_status, encode};
 use super::observation::CallObservation;
 use super::range::{
-    decode_key, encode_length_prefix, encode_range, encoded_range_len, fits_on_shard,
-    has_revision_filter, is_key_order_scan,
+    decode_key, encode_range, encoded_range_len, has_default_order, has_revision_filter,
 };
+use super::response_build::{BuildError, ResponseBuild};
 use crate::api::{IntoStatus, RequestMessages, ResponseSink, RpcCall};
 use crate::authz::{self, Authorized, Caller};
-use crate::grpc::check_response_len;
 use crate::local_member::LocalMember;
 use crate::metrics::RequestKind;
 
@@ -33,17 +33,6 @@ use crate::metrics::RequestKind;
 const FIRST_CHUNK_KEYS: i64 = 10;
 /// Maximum number of keys per chunk. Even a tiny key has a memory overhead while it is read.
 const CHUNK_KEYS_MAX: usize = 10_000;
-
-/// The result of a range read on the read pool, along with the values moved into the job.
-struct ReadPoolRangeResult {
-    request: Authorized<pb::RangeRequest>,
-    /// The output buffer. The response was appended only if it fit in the reserved memory.
-    buffer: BytesMut,
-    reservation: Option<MemoryReservation>,
-    response_len: usize,
-    key_count: i64,
-    start: Instant,
-}
 
 impl Services {
     pub(super) async fn range(
@@ -66,7 +55,7 @@ impl Services {
         result
     }
 
-    /// Authorizes and executes a range request. Small reads run directly on the shard's thread.
+    /// Authorizes and executes a range request.
     async fn serve_range(
         &self,
         caller: &Caller,
@@ -79,149 +68,105 @@ impl Services {
         observation.mark_read_barrier_passed();
         let request = self.authorize(&caller, request).await?;
 
-        if fits_on_shard(self.member(), &request, &request) {
-            let range_result = self.read_range_on_shard(&request)?;
-            if call.try_reserve_response_memory(
-                call.response_memory_bytes(encoded_range_len(None, &range_result)),
-            ) {
-                let header = self.header_at(range_result.revision);
-                encode_range(out, Some(&header), &range_result);
-                observation.key_count = range_result.kvs.len() as i64;
+        // Reading a single key is cheaper than measuring it first.
+        if request.range_end.is_empty() {
+            let start = Instant::now();
+            let result = self.member().range(&request);
+            let len = result.as_ref().map_or(0, |reply| encoded_range_len(None, reply));
+            if call.try_reserve_response_memory(call.protocol.response_memory_bytes(len, 1)) {
+                self.record_range(start, result.is_ok());
+                let reply = result?;
+                encode_range(out, Some(&self.header_at(reply.revision)), &reply);
+                observation.key_count = reply.kvs.len() as i64;
                 return Ok(());
             }
         }
 
-        Box::pin(self.serve_large_range(call, request, out, observation)).await
+        Box::pin(self.build_range_response(call, request, out, observation)).await
     }
 
-    /// Reads a range on the read pool, within the memory budget.
-    async fn serve_large_range(
+    async fn build_range_response(
         &self,
         call: &RpcCall,
-        mut request: Authorized<pb::RangeRequest>,
+        request: Authorized<pb::RangeRequest>,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_>,
     ) -> Result<(), Status> {
-        let mut estimate = self.member().estimate_range(&request, &request);
-        loop {
-            let Some(unchunked_request) =
-                self.start_chunked_response(call, request, &mut estimate, out, observation).await?
-            else {
-                return Ok(());
-            };
-
-            call.reserve_response_memory(estimate_read_memory(call, estimate)).await?;
-            let permit = if estimate.bytes + estimate.list_bytes >= LARGE_RESPONSE_BYTES as u64 {
-                Arc::clone(&self.0.permits.responses).acquire_owned().await.ok()
-            } else {
-                None
-            };
-
-            // The response is encoded on the read pool too, because copying a large one would block
-            // the shard.
-            let mut buffer = std::mem::take(out);
-            let mut header = self.header_at(0);
-            let registry = Arc::clone(&self.0.registry);
-            let reservation = call.response_reservation.take();
-            let reserved_bytes =
-                reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, MemoryReservation::bytes);
-            let read_and_encode =
-                move |member: &LocalMember| -> Result<ReadPoolRangeResult, Status> {
-                    // The job keeps running if the call is canceled, so it owns the permit and the
-                    // memory reservation.
-                    let _permit = permit;
-                    let start = Instant::now();
-                    let result = member.range(&unchunked_request);
-                    member.stats().ranges.inc();
-                    registry.requests.record_range(start, result.is_ok());
-                    let range_result = result?;
-
-                    let response_len = encoded_range_len(None, &range_result);
-                    if response_len <= reserved_bytes {
-                        header.revision = range_result.revision;
-                        encode_range(&mut buffer, Some(&header), &range_result);
-                    }
-                    Ok(ReadPoolRangeResult {
-                        request: unchunked_request,
-                        buffer,
-                        reservation,
-                        response_len,
-                        key_count: range_result.kvs.len() as i64,
-                        start,
-                    })
-                };
-
-            observation.read_start = None;
-            let read_result = self.member().run_on_read_pool(read_and_encode).await??;
-            *out = read_result.buffer;
-            observation.key_count = read_result.key_count;
-            observation.read_start = Some(read_result.start);
-            call.response_reservation.set(read_result.reservation);
-            if read_result.response_len <= reserved_bytes {
-                return Ok(());
+        let prefix = out.clone();
+        let header = self.header_at(0);
+        let attempt = move |member: &LocalMember, build: &mut ResponseBuild| {
+            if is_slow_to_count(&request) {
+                build.require_read_pool()?;
             }
+            let start = Instant::now();
+            let (mut response, reads) = member.defer_range(&request)?;
+            response.header = with_revision_of(header, response.header);
+            Ok((build.encode(&prefix, &Response::ResponseRange(response), &reads)?, start))
+        };
 
-            // The estimate was too low, so retry with the actual size.
-            request = read_result.request;
-            estimate.bytes = read_result.response_len as u64;
-        }
+        observation.read_start = None;
+        let (response, start) = self.build_range(call, attempt).await?;
+        observation.read_start = Some(start);
+        observation.key_count = response.key_count as i64;
+        self.deliver(call, response, out);
+        Ok(())
     }
 
-    /// Reads a range on the current thread and records its metrics.
-    fn read_range_on_shard(
+    /// Like [`Services::build_response`], but records the metrics of a range read. `attempt` also
+    /// returns when it started.
+    async fn build_range<T: Send + 'static>(
         &self,
-        request: &Authorized<pb::RangeRequest>,
-    ) -> Result<RangeReply, Status> {
-        let start = Instant::now();
-        let range_result = self.member().range(request);
-        self.member().stats().ranges.inc();
-        self.registry().requests.record_range(start, range_result.is_ok());
-        range_result
+        call: &RpcCall,
+        attempt: impl FnMut(&LocalMember, &mut ResponseBuild) -> Result<(T, Instant), BuildError>
+        + Send
+        + 'static,
+    ) -> Result<(T, Instant), Status> {
+        let first_start = Instant::now();
+        let result = self.build_response(call, attempt).await;
+        self.record_range(result.as_ref().map_or(first_start, |(_, start)| *start), result.is_ok());
+        result
     }
 
-    /// Reads a chunk of a RangeStream, within the memory budget.
+    fn record_range(&self, start: Instant, is_success: bool) {
+        self.member().stats().ranges.inc();
+        self.registry().requests.record_range(start, is_success);
+    }
+
+    /// Reads a chunk of a RangeStream. Returns fewer keys than the request's limit if their values
+    /// are much larger than `target_bytes`.
     async fn read_chunk(
         &self,
-        request: &Arc<Authorized<pb::RangeRequest>>,
-        mut estimate: RangeEstimate,
         call: &RpcCall,
-    ) -> Result<RangeReply, Status> {
-        loop {
-            call.reserve_response_memory(estimate_read_memory(call, estimate)).await?;
-            let is_small_chunk = request.limit <= SHARD_RANGE_KEYS_MAX
-                && estimate.bytes <= SHARD_RANGE_BYTES_MAX as u64;
-            let range_result = if is_small_chunk {
-                self.read_range_on_shard(request)?
-            } else {
-                self.read_range_on_shard_or_pool(request).await?
-            };
-
-            estimate.bytes = encoded_range_len(None, &range_result) as u64;
-            if call.try_fit_response(estimate.bytes as usize) {
-                return Ok(range_result);
-            }
-        }
-    }
-
-    /// Reads short ranges on the current thread, and others on the read pool.
-    async fn read_range_on_shard_or_pool(
-        &self,
         request: &Arc<Authorized<pb::RangeRequest>>,
+        target_bytes: usize,
     ) -> Result<RangeReply, Status> {
-        if fits_on_shard(self.member(), request, request) {
-            return self.read_range_on_shard(request);
-        }
-
         let request = Arc::clone(request);
-        let registry = Arc::clone(&self.0.registry);
-        let read_range = move |member: &LocalMember| {
+        let protocol = call.protocol;
+        let attempt = move |member: &LocalMember, build: &mut ResponseBuild| {
+            if request.limit > SHARD_RANGE_KEYS_MAX || request.sort_target() != SortTarget::Key {
+                build.require_read_pool()?;
+            }
             let start = Instant::now();
-            let range_result = member.range(&request);
-            member.stats().ranges.inc();
-            registry.requests.record_range(start, range_result.is_ok());
-            range_result
+            let (mut reply, mut chunks) = member.start_chunked_range(&request)?;
+            let len = chunks.remaining_bytes().min(2 * target_bytes);
+            if len >= LARGE_RESPONSE_BYTES {
+                build.require_read_pool()?;
+            }
+            // All rows of the chunk stay in memory until it is encoded.
+            build.require_memory(
+                len + protocol.response_memory_bytes(len, chunks.remaining_keys()),
+            )?;
+
+            let excess_bytes = chunks.remaining_bytes() - len;
+            while chunks.remaining_keys() > 0 && chunks.remaining_bytes() > excess_bytes {
+                reply.kvs.extend(chunks.read(chunks.remaining_bytes() - excess_bytes)?);
+            }
+            reply.more |= chunks.remaining_keys() > 0;
+            Ok((reply, start))
         };
-        self.member().run_on_read_pool(read_range).await?
+
+        let (reply, _) = self.build_range(call, attempt).await?;
+        Ok(reply)
     }
 
     pub(super) async fn put(
@@ -239,24 +184,17 @@ impl Services {
         check::validate_put(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
         self.check_prefix_quotas(&request, |predicate| predicate(&request.key)).await?;
-        let prev_kv_bytes = self.estimate_prev_kv_memory(
-            call,
-            &request,
-            request.prev_kv,
-            &request.key,
-            &Bytes::new(),
-        );
-        call.reserve_response_memory(prev_kv_bytes).await?;
 
         let result = self.member().put(request).await;
-        if let Ok(response) = &result {
+        if let Ok((response, _)) = &result {
             observation.revision = response.header.map_or(0, |header| header.revision);
         }
         self.registry().requests.record(RequestKind::Put, observation.start, result.is_ok());
 
-        let mut response = result?;
+        let (mut response, reads) = result?;
         response.header = self.complete_header(response.header);
-        encode(out, &response)
+        let Some(reads) = reads else { return encode(out, &response) };
+        Box::pin(self.build_write_response(call, Response::ResponsePut(response), reads, out)).await
     }
 
     pub(super) async fn delete_range(
@@ -272,17 +210,9 @@ impl Services {
 
         check::validate_delete_range(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
-        let prev_kv_bytes = self.estimate_prev_kv_memory(
-            call,
-            &request,
-            request.prev_kv,
-            &request.key,
-            &request.range_end,
-        );
-        call.reserve_response_memory(prev_kv_bytes).await?;
 
         let result = self.member().delete_range(request).await;
-        if let Ok(response) = &result
+        if let Ok((response, _)) = &result
             && response.deleted > 0
         {
             observation.revision = response.header.map_or(0, |header| header.revision);
@@ -294,10 +224,16 @@ impl Services {
             result.is_ok(),
         );
 
-        let mut response = result?;
+        let (mut response, reads) = result?;
         response.header = self.complete_header(response.header);
-        check_response_len(response.encoded_len())?;
-        encode(out, &response)
+        let Some(reads) = reads else { return encode(out, &response) };
+        Box::pin(self.build_write_response(
+            call,
+            Response::ResponseDeleteRange(response),
+            reads,
+            out,
+        ))
+        .await
     }
 
     pub(super) async fn txn(
@@ -315,141 +251,96 @@ impl Services {
         };
         call.reserve_response_memory(decoded_bytes).await?;
         let request = nested::decode_txn(request).map_err(decode_error_status)?;
+        call.mark_response_memory_allocated();
         observation.set_txn(&request);
 
         self.check_quota(caller, &request, quota::txn_cost_bytes(&request)).await?;
         check::validate_txn(&request, self.member().options().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
 
-        let (kind, result) = if classify::is_read_only(&request) {
-            (RequestKind::ReadonlyTxn, self.read_txn(caller, call, request, observation).await)
-        } else {
-            let request = self.authorize(caller, request).await?;
-            self.check_prefix_quotas(&request, |predicate| {
-                super::prefix_quota::puts_matching_key(&request, predicate)
-            })
-            .await?;
-            call.reserve_response_memory(
-                self.estimate_txn_memory(call, &request, &request).max(decoded_bytes),
-            )
-            .await?;
-            (RequestKind::Txn, self.member().txn(request).await)
-        };
+        if classify::is_read_only(&request) {
+            let result = Box::pin(self.read_txn(caller, call, request, out, observation)).await;
+            self.registry().requests.record(
+                RequestKind::ReadonlyTxn,
+                observation.start,
+                result.is_ok(),
+            );
+            return result;
+        }
 
-        if let Ok(response) = &result {
+        let request = self.authorize(caller, request).await?;
+        self.check_prefix_quotas(&request, |predicate| {
+            super::prefix_quota::puts_matching_key(&request, predicate)
+        })
+        .await?;
+
+        let result = self.member().txn(request).await;
+        if let Ok((response, _)) = &result {
             observation.set_outcome(response);
         }
-        self.registry().requests.record(kind, observation.start, result.is_ok());
+        self.registry().requests.record(RequestKind::Txn, observation.start, result.is_ok());
 
-        let mut response = result?;
+        let (mut response, reads) = result?;
         response.header = self.complete_header(response.header);
-        check_response_len(response.encoded_len())?;
-        encode(out, &response)
+        let Some(reads) = reads else { return encode(out, &response) };
+        Box::pin(self.build_write_response(call, Response::ResponseTxn(response), reads, out)).await
     }
 
-    /// Estimates the bytes needed to return a write's previous values, or 0 without `prev_kv`.
-    fn estimate_prev_kv_memory<T>(
+    /// Completes the response to an applied write with the results of its deferred reads.
+    async fn build_write_response(
         &self,
         call: &RpcCall,
-        authorized: &Authorized<T>,
-        prev_kv: bool,
-        key: &Bytes,
-        range_end: &Bytes,
-    ) -> usize {
-        if !prev_kv {
-            return 0;
-        }
-
-        let range = pb::RangeRequest {
-            key: key.clone(),
-            range_end: range_end.clone(),
-            ..Default::default()
+        response: Response,
+        reads: DeferredReads,
+        out: &mut BytesMut,
+    ) -> Result<(), Status> {
+        let prefix = out.clone();
+        let attempt = move |_: &LocalMember, build: &mut ResponseBuild| {
+            build.encode(&prefix, &response, &reads)
         };
-        estimate_read_memory(call, self.member().estimate_range(authorized, &range))
+        let response = self.build_response(call, attempt).await.map_err(|status| {
+            Status::new(status.code, format!("{} (the request was executed)", status.message))
+        })?;
+        self.deliver(call, response, out);
+        Ok(())
     }
 
-    /// Estimates the bytes needed for a transaction's response, based on its larger branch.
-    fn estimate_txn_memory<T>(
-        &self,
-        call: &RpcCall,
-        authorized: &Authorized<T>,
-        txn: &pb::TxnRequest,
-    ) -> usize {
-        let estimate_op = |op: &pb::RequestOp| match &op.request {
-            Some(Op::RequestRange(range)) => {
-                estimate_read_memory(call, self.member().estimate_range(authorized, range))
-            }
-            Some(Op::RequestPut(put)) => {
-                self.estimate_prev_kv_memory(call, authorized, put.prev_kv, &put.key, &Bytes::new())
-            }
-            Some(Op::RequestDeleteRange(delete)) => self.estimate_prev_kv_memory(
-                call,
-                authorized,
-                delete.prev_kv,
-                &delete.key,
-                &delete.range_end,
-            ),
-            Some(Op::RequestTxn(nested_txn)) => {
-                self.estimate_txn_memory(call, authorized, nested_txn)
-            }
-            None => 0,
-        };
-
-        let estimate_branch =
-            |ops: &[pb::RequestOp]| ops.iter().map(estimate_op).fold(0, usize::saturating_add);
-        let success_bytes = estimate_branch(&txn.success);
-        let failure_bytes = if txn.compare.is_empty() { 0 } else { estimate_branch(&txn.failure) };
-        success_bytes.max(failure_bytes)
-    }
-
-    /// Executes a read-only transaction. Retries if the response needs more memory than is
-    /// reserved.
+    /// Authorizes and executes a read-only transaction.
     async fn read_txn(
         &self,
         caller: &Caller,
         call: &RpcCall,
         request: pb::TxnRequest,
+        out: &mut BytesMut,
         observation: &mut CallObservation<'_>,
-    ) -> Result<pb::TxnResponse, Status> {
+    ) -> Result<(), Status> {
         let caller =
             authz::confirm_read(self.member(), caller, classify::is_serializable(&request)).await?;
         observation.mark_read_barrier_passed();
-        let request = Arc::new(self.authorize(&caller, request).await?);
+        let request = self.authorize(&caller, request).await?;
 
-        let compares_single_keys =
-            request.compare.iter().all(|compare| compare.range_end.is_empty());
+        let compare_count = request.compare.len();
         let mut ops = request.success.iter().chain(&request.failure);
-        let is_small_txn = compares_single_keys
-            && ops.all(|op| match &op.request {
-                Some(Op::RequestRange(range)) => fits_on_shard(self.member(), &request, range),
-                _ => true,
-            });
-
-        let mut estimated_bytes = self.estimate_txn_memory(call, &request, &request);
-        loop {
-            call.reserve_response_memory(estimated_bytes).await?;
-            let response = if is_small_txn
-                && estimated_bytes <= call.response_memory_bytes(LARGE_RESPONSE_BYTES)
-            {
-                self.member().read_txn(&request)?
-            } else {
-                let request = Arc::clone(&request);
-                self.member()
-                    .run_on_read_pool(move |member: &LocalMember| member.read_txn(&request))
-                    .await??
-            };
-
-            let range_count = request.compare.len() + response.responses.len();
-            self.member().stats().ranges.inc_by(range_count as u64);
-            self.member().stats().txns.inc_by(u64::from(range_count > 1));
-
-            let response_len = response.encoded_len();
-            check_response_len(response_len)?;
-            if call.try_fit_response(response_len) {
-                return Ok(response);
+        let is_slow = request.compare.iter().any(|compare| !compare.range_end.is_empty())
+            || ops.any(|op| matches!(&op.request, Some(Op::RequestRange(range)) if is_slow_to_count(range)));
+        let prefix = out.clone();
+        let header = self.header_at(0);
+        let attempt = move |member: &LocalMember, build: &mut ResponseBuild| {
+            if is_slow {
+                build.require_read_pool()?;
             }
-            estimated_bytes = call.response_memory_bytes(response_len);
-        }
+            let (mut outcome, reads) = member.read_txn(&request)?;
+            outcome.header = with_revision_of(header, outcome.header);
+            Ok((build.encode(&prefix, &Response::ResponseTxn(outcome.clone()), &reads)?, outcome))
+        };
+        let (response, outcome) = self.build_response(call, attempt).await?;
+
+        let range_count = compare_count + outcome.responses.len();
+        self.member().stats().ranges.inc_by(range_count as u64);
+        self.member().stats().txns.inc_by(u64::from(range_count > 1));
+        observation.set_outcome(&outcome);
+        self.deliver(call, response, out);
+        Ok(())
     }
 
     pub(super) async fn compact(
@@ -567,14 +458,7 @@ impl Services {
             let limit = remaining_keys.unwrap_or(keys_per_chunk).min(keys_per_chunk);
             request_mut(&mut chunk_request)?.set_limit(limit);
 
-            // Shrink the chunk if its values are much larger than the previous chunk's.
-            let estimate = self.member().estimate_range(&chunk_request, &chunk_request);
-            if keys_per_chunk > 1 && estimate.bytes > 2 * target_bytes as u64 {
-                keys_per_chunk /= 2;
-                continue;
-            }
-
-            let mut range_result = self.read_chunk(&chunk_request, estimate, call).await?;
+            let mut range_result = self.read_chunk(call, &chunk_request, target_bytes).await?;
             *sent_bytes += encoded_range_len(None, &range_result);
             // The first chunk determines the revision of all further reads, and the count in the
             // last chunk.
@@ -618,9 +502,20 @@ impl Services {
     }
 }
 
-/// Returns the bytes needed to build the response to a read of the estimated size.
-fn estimate_read_memory(call: &RpcCall, estimate: RangeEstimate) -> usize {
-    call.response_memory_bytes(estimate.bytes as usize).saturating_add(estimate.list_bytes as usize)
+/// Returns whether counting the keys could block a shard, as it can at a past revision. The short
+/// pages of a list are exempt, because their revision is recent.
+fn is_slow_to_count(request: &pb::RangeRequest) -> bool {
+    let is_short_page = (1..=SHARD_RANGE_KEYS_MAX).contains(&request.limit);
+    request.revision > 0 && !request.range_end.is_empty() && !is_short_page
+}
+
+/// Returns `header` with the revision that the store has put into `store_header`.
+fn with_revision_of(
+    header: pb::ResponseHeader,
+    store_header: Option<pb::ResponseHeader>,
+) -> Option<pb::ResponseHeader> {
+    store_header
+        .map(|pb::ResponseHeader { revision, .. }| pb::ResponseHeader { revision, ..header })
 }
 
 /// Returns mutable access to a RangeStream's request. Fails while a read still shares it.
@@ -628,15 +523,6 @@ fn request_mut(
     request: &mut Arc<Authorized<pb::RangeRequest>>,
 ) -> Result<&mut Authorized<pb::RangeRequest>, Status> {
     Arc::get_mut(request).ok_or_else(|| Status::internal("a piece is still being read"))
-}
-
-/// Returns whether the order is etcd's default: NONE with any target, or ascending keys.
-fn has_default_order(request: &pb::RangeRequest) -> bool {
-    is_key_order_scan(&pb::RangeRequest {
-        sort_order: request.sort_order,
-        sort_target: request.sort_target,
-        ..Default::default()
-    })
 }
 
 /// Returns the smallest key that is greater than `key`.

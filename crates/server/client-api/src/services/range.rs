@@ -1,16 +1,13 @@
 //! Encoder for range responses, which copies key-value pairs as they are stored.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use mainstay_apply::deferred::encode_length_prefix;
 use mainstay_mvcc::RangeReply;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use mainstay_proto::prost::encoding::{
     WireType, encode_key, encode_varint, encoded_len_varint, key_len,
 };
-use mainstay_types::limits::{SHARD_RANGE_BYTES_MAX, SHARD_RANGE_KEYS_MAX};
-
-use crate::authz::Authorized;
-use crate::local_member::LocalMember;
 
 // Protobuf field numbers of `RangeResponse`.
 const HEADER_FIELD: u32 = 1;
@@ -59,19 +56,10 @@ pub(super) fn encoded_range_len(header: Option<&ResponseHeader>, result: &RangeR
         + varint_field_len(result.count as u64)
 }
 
-/// Appends the tag and length of a length-delimited protobuf field.
-pub(super) fn encode_length_prefix(out: &mut BytesMut, field: u32, len: usize) {
-    encode_key(field, WireType::LengthDelimited, out);
-    encode_varint(len as u64, out);
-}
-
-/// Returns whether the request uses ascending key order and no revision filter. In that case, its
-/// limit also bounds the number of keys that have to be read.
-pub(super) fn is_key_order_scan(request: &RangeRequest) -> bool {
+/// Returns whether the order is etcd's default: NONE with any target, or ascending keys.
+pub(super) fn has_default_order(request: &RangeRequest) -> bool {
     // Sort order 0 is NONE and 1 is ASCEND. Sort target 0 is KEY.
-    let is_key_order =
-        request.sort_order == 0 || (request.sort_order == 1 && request.sort_target == 0);
-    is_key_order && !has_revision_filter(request)
+    request.sort_order == 0 || (request.sort_order == 1 && request.sort_target == 0)
 }
 
 /// Returns whether the request filters by revision.
@@ -83,40 +71,6 @@ pub(super) fn has_revision_filter(request: &RangeRequest) -> bool {
         request.max_create_revision,
     ];
     revision_bounds.iter().any(|bound| *bound != 0)
-}
-
-/// Returns whether a read is small enough to run on the shard's thread. The range must be part of
-/// the authorized request.
-pub(super) fn fits_on_shard<T>(
-    member: &LocalMember,
-    authorized: &Authorized<T>,
-    request: &RangeRequest,
-) -> bool {
-    if request.range_end.is_empty() {
-        return true;
-    }
-    is_within_shard_key_limit(member, authorized, request)
-        && member.estimate_range(authorized, request).bytes <= SHARD_RANGE_BYTES_MAX as u64
-}
-
-fn is_within_shard_key_limit<T>(
-    member: &LocalMember,
-    authorized: &Authorized<T>,
-    request: &RangeRequest,
-) -> bool {
-    let is_bounded_by_limit = request.limit > 0 && is_key_order_scan(request);
-    if is_bounded_by_limit && request.limit <= SHARD_RANGE_KEYS_MAX {
-        return true;
-    }
-
-    // The key count at an older revision is unknown, and may be higher than the current one.
-    if request.revision > 0 {
-        return false;
-    }
-    if request.count_only {
-        return true;
-    }
-    member.count_keys(authorized, request) <= SHARD_RANGE_KEYS_MAX as u64
 }
 
 /// Returns the key of an encoded `KeyValue`.

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-
 use super::*;
 
 /// A put or delete of one key.
@@ -54,7 +52,7 @@ impl KeySpaceModel {
 
     /// Executes a transaction as its proposer, and advances the revision if it wrote anything.
     fn run_txn(&mut self, request: pb::TxnRequest) -> Result<pb::TxnResponse, ApplyError> {
-        let response = execute_txn(self, request, true);
+        let response = execute_txn(self, request, &mut ResponseReads::new(true));
         self.finish_txn();
         response
     }
@@ -74,12 +72,26 @@ impl KeySpaceReader for KeySpaceModel {
         self.compact_revision
     }
 
+    fn next_revision(&self) -> Revision {
+        let pending_changes = self.log.iter().filter(|change| change.revision > self.revision);
+        Revision::new(self.revision + 1, pending_changes.count() as i64)
+    }
+
+    fn sizes(&self, range: &KeyRange) -> KeySizes {
+        let to_sizes = |kv: &KeyValue| {
+            let bytes = (kv.key.len() + kv.value.len()) as u64;
+            KeySizes { keys: 1, live_bytes: bytes, stored_bytes: bytes }
+        };
+        self.current_state().values().filter(|kv| range.contains(&kv.key)).map(to_sizes).sum()
+    }
+
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
         let revision = if request.revision > 0 { request.revision } else { i64::MAX };
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let kvs: Vec<KeyValue> =
             self.state_at(revision).into_values().filter(|kv| range.contains(&kv.key)).collect();
         let count = kvs.len() as i64;
+        let kvs = if request.count_only { Vec::new() } else { kvs };
         Ok(pb::RangeResponse { header: response_header(self.revision()), kvs, more: false, count })
     }
 
@@ -347,12 +359,13 @@ fn put_with_ignore_flags_depends_on_existing_key() {
     let mut model = KeySpaceModel::new();
     let initial_put =
         pb::PutRequest { key: "a".into(), value: "1".into(), lease: 7, ..Default::default() };
-    execute_put(&mut model, initial_put, true).unwrap();
+    execute_put(&mut model, initial_put, &mut ResponseReads::new(true)).unwrap();
     model.finish_txn();
 
     let ignore_value_put =
         pb::PutRequest { key: "a".into(), ignore_value: true, prev_kv: true, ..Default::default() };
-    let response = execute_put(&mut model, ignore_value_put, true).unwrap();
+    let response =
+        execute_put(&mut model, ignore_value_put, &mut ResponseReads::new(true)).unwrap();
     assert_eq!(response.prev_kv.unwrap().lease, 7);
     let kv = &model.current_state()[&b"a"[..]];
     assert_eq!(kv.value, &b"1"[..]);
@@ -361,7 +374,10 @@ fn put_with_ignore_flags_depends_on_existing_key() {
 
     let missing_key_put =
         pb::PutRequest { key: "x".into(), ignore_lease: true, ..Default::default() };
-    assert_eq!(execute_put(&mut model, missing_key_put, true), Err(ApplyError::KeyNotFound));
+    assert_eq!(
+        execute_put(&mut model, missing_key_put, &mut ResponseReads::new(true)),
+        Err(ApplyError::KeyNotFound)
+    );
 }
 
 #[test]
@@ -371,8 +387,10 @@ fn non_proposer_skips_txn_ranges_but_writes_same_keys() {
     let mut proposer = KeySpaceModel::new();
     let mut peer = KeySpaceModel::new();
 
-    let proposer_response = execute_txn(&mut proposer, build_request(), true).unwrap();
-    let peer_response = execute_txn(&mut peer, build_request(), false).unwrap();
+    let proposer_response =
+        execute_txn(&mut proposer, build_request(), &mut ResponseReads::new(true)).unwrap();
+    let peer_response =
+        execute_txn(&mut peer, build_request(), &mut ResponseReads::new(false)).unwrap();
 
     assert_eq!(proposer.log, peer.log);
     assert_eq!(proposer_response.header, peer_response.header);
@@ -391,7 +409,7 @@ fn put_reusing_value_of_key_deleted_in_same_txn_writes_empty_value() {
 }
 
 #[test]
-fn txn_stops_reading_once_response_exceeds_size_limit() {
+fn txn_defers_reads_once_response_is_no_longer_small() {
     let wrap_op = |op| pb::RequestOp { request: Some(op) };
     let put_with_size = |key: &'static str, value_len| {
         let value = vec![0; value_len].into();
@@ -408,20 +426,22 @@ fn txn_stops_reading_once_response_exceeds_size_limit() {
         kv_counts.sum::<usize>()
     };
 
-    // The responses share one 1 MiB value, so the test needs little memory.
-    let success =
-        [vec![put_with_size("a", 1 << 20)], read_txn.success.clone(), vec![put_with_size("b", 1)]]
-            .concat();
+    let success = [
+        vec![put_with_size("a", SMALL_MESSAGE_BYTES_MAX / 3)],
+        read_txn.success.clone(),
+        vec![put_with_size("b", 1)],
+    ]
+    .concat();
     let mut model = KeySpaceModel::new();
-    let write_response = model
-        .run_txn(pb::TxnRequest { success, ..Default::default() })
-        .expect("the transaction succeeds");
+    let write_txn = pb::TxnRequest { success, ..Default::default() };
+    let mut reads = ResponseReads::new(true);
+    let response = execute_txn(&mut model, write_txn, &mut reads).unwrap();
     assert_eq!(model.current_state().len(), 2, "all writes are executed");
+    assert_eq!(count_kvs(&response), 2);
+    assert_eq!(reads.deferred.len(), 2_998);
 
-    for response in
-        [write_response, execute_read_only_txn(&model, &read_txn).expect("the reads succeed")]
-    {
-        assert_eq!(count_kvs(&response), 2_048);
-        assert!(response.encoded_len() > RESPONSE_BYTES_MAX);
-    }
+    let mut reads = ResponseReads::new(true);
+    let response = execute_read_only_txn(&model, &read_txn, &mut reads).unwrap();
+    assert_eq!(count_kvs(&response), 2);
+    assert_eq!(reads.deferred.len(), 2_998);
 }

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use mainstay_types::{KeyRange, RangeEnd};
+use mainstay_types::{KeyRange, RangeEnd, Revision};
 
 use super::{IndexNode, KeyIndex};
 use crate::item::{IndexItem, KeyChange, KeyState};
@@ -24,17 +24,19 @@ impl KeyIndex {
         revision: Option<i64>,
         visit: &mut impl FnMut(&[u8], KeyState) -> WalkStep,
     ) {
-        self.walk_puts(range, revision, &mut |key, put| visit(key, put.key_state()));
+        let before = Revision::new(revision.unwrap_or(i64::MAX), i64::MAX);
+        self.walk_puts(range, before, &mut |key, put| visit(key, put.key_state()));
     }
 
-    /// Like [`KeyIndex::walk`], but passes the last put of each key to `visit`.
+    /// Like [`KeyIndex::walk`], but sees only the changes that precede `before`, and passes the
+    /// last put of each key to `visit`.
     pub(crate) fn walk_puts(
         &self,
         range: &KeyRange,
-        revision: Option<i64>,
+        before: Revision,
         visit: &mut impl FnMut(&[u8], KeyChange) -> WalkStep,
     ) {
-        let find_put = |item: &IndexItem| item.last_put_at(revision.unwrap_or(i64::MAX));
+        let find_put = |item: &IndexItem| item.last_put_before(before);
         if range.is_empty() {
             return;
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_env::Rng;
 use mainstay_env_sim::SimRng;
-use mainstay_mvcc::{MvccError, View};
+use mainstay_mvcc::{MvccError, RangeChunks, RangeReply, View};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb::KeyValue};
 
 use crate::model::{ChangeRecord, ModelError, StoreModel, strip_value};
@@ -102,6 +102,8 @@ pub(crate) fn assert_range_matches_model(
     assert_eq!(reply.revision, model.revision, "{context} {query:?}");
     assert_eq!(reply.kvs.len(), expected.kvs.len(), "{context} {query:?}");
 
+    assert_eq!(read_in_chunks(view, query), reply, "{context} {query:?}");
+
     let decode = |bytes: &Bytes| {
         let kv = KeyValue::decode(bytes.clone()).unwrap();
         assert_eq!(kv.encode_to_vec(), bytes.to_vec(), "{context}: encoding is not canonical");
@@ -125,4 +127,18 @@ pub(crate) fn assert_range_matches_model(
         }
         assert_eq!(*kv, expected_kv, "{context} {query:?}");
     }
+}
+
+/// Reads a range in small chunks, and checks the length that was announced.
+fn read_in_chunks(view: &View, query: &pb::RangeRequest) -> RangeReply {
+    let (mut reply, mut chunks) = RangeChunks::plan(view.clone().into(), query).unwrap();
+    let announced_bytes = chunks.remaining_bytes();
+    while chunks.remaining_keys() > 0 {
+        reply.kvs.extend(chunks.read(100).unwrap());
+    }
+
+    let kvs = reply.kvs.iter().map(|kv| KeyValue::decode(kv.clone()).unwrap()).collect();
+    let response = pb::RangeResponse { kvs, ..Default::default() };
+    assert_eq!(response.encoded_len(), announced_bytes, "{query:?}");
+    reply
 }

@@ -298,3 +298,17 @@ fn open_fails_while_another_writer_holds_lock() {
     let dyn_disk: &dyn Disk = &disk;
     assert_eq!(dyn_disk.list("/".as_ref()).unwrap(), ["db"]);
 }
+
+#[test]
+fn batch_get_detaches_small_values_from_large_leaf() {
+    let mut bolt = open(&SimDisk::new(1), 4096);
+    let mut batch = WriteBatch::new();
+    batch.create_bucket(b"b");
+    for (key, value_len) in [("a", 1), ("b", 1), ("c", 100_000)] {
+        batch.put(b"b", key.into(), vec![0; value_len].into());
+    }
+    bolt.commit(batch).unwrap();
+
+    let values = bolt.reader().bucket(b"b").unwrap().unwrap().get_many(&["a", "b"]).unwrap();
+    assert!(values.into_iter().all(|value| value.unwrap().is_unique()));
+}

@@ -37,20 +37,11 @@ fn response_length_is_hidden_from_unauthorized_users() {
                     .await
                     .ok();
         }
-        // The response length is estimated from the db file's size, which this call updates.
-        let _: pb::HashResponse = call_with_token(
-            &client,
-            &root_token,
-            "/etcdserverpb.Maintenance/Hash",
-            &pb::HashRequest {},
-        )
-        .await
-        .ok();
 
         let range = pb::RequestOp { request: Some(Op::RequestRange(range_all_request())) };
         let txn = pb::TxnRequest { success: vec![range; 128], ..Default::default() };
         let response = call_with_token(&client, &root_token, TXN, &txn).await;
-        assert!(response.text.contains("the call needs"), "{response:?}");
+        assert!(response.text.contains("larger than max"), "{response:?}");
 
         let response = call_with_token(&client, &user_token, TXN, &txn).await;
         response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.message);

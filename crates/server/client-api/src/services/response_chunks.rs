@@ -1,0 +1,227 @@
+//! Sends a large KV response in chunks, so that memory usage does not depend on its size
+//! (docs/design/reads.md).
+//!
+//! The chunks are read from a *view*: an immutable snapshot of the store, which keeps the database
+//! from reusing the pages that it refers to.
+//!
+//! Only the first chunk waits for the memory budget. If later ones did, they could wait for memory
+//! of responses that the client will only read after this one. While no memory is free, a response
+//! instead continues with one small chunk at a time, each of which replaces the previous one.
+//!
+//! A slow client must not pin old database pages. Nor should a compaction fail its read, since that
+//! does not happen in etcd. The read therefore keeps moving to newer views, at the same revision.
+//! Once that revision is compacted, the view is *stale* and cannot be replaced. The rest of the
+//! response is then read into memory, so that the view can be released.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use mainstay_apply::deferred::ResponseEncoder;
+use mainstay_grpc::{Code, Status};
+use mainstay_limits::Limit;
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
+use mainstay_types::limits::{
+    LARGE_RESPONSE_BYTES, SMALL_RESERVATION_BYTES_MAX, STALL_SECONDS_MAX,
+};
+use tokio::sync::{Semaphore, watch};
+
+use crate::api::{ChunkSender, IntoStatus, Protocol, ResponseChunks, bytes_with_owner};
+use crate::local_member::LocalMember;
+
+/// Target size of a chunk. The actual size can differ by up to one value.
+const CHUNK_BYTES: usize = LARGE_RESPONSE_BYTES;
+/// Target size of a chunk while no memory is free.
+const SMALL_CHUNK_BYTES: usize = SMALL_RESERVATION_BYTES_MAX;
+/// How often a response moves to the newest view while it waits for its client.
+const VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a response keeps reading from a stale view before it tries to buffer the remainder.
+const STALE_VIEW_GRACE_PERIOD: Duration = Duration::from_secs(STALL_SECONDS_MAX);
+/// How long a client that keeps reading may pin a stale view, as a multiple of `stall-seconds`.
+/// The database cannot reuse the view's pages during that time.
+const STALE_VIEW_STALL_FACTOR: u32 = 60;
+
+/// Returns the memory needed to build a chunk of the usual size.
+pub(super) fn chunk_memory_bytes(encoder: &ResponseEncoder, protocol: Protocol) -> usize {
+    let chunk_count = encoder.remaining_bytes().div_ceil(CHUNK_BYTES).max(1);
+    let len = encoder.remaining_bytes().min(CHUNK_BYTES);
+    protocol.response_memory_bytes(len, encoder.remaining_keys() / chunk_count)
+}
+
+/// A response whose first chunk has been read.
+pub(super) struct ChunkedResponse {
+    first_chunk: Bytes,
+    reader: ChunkReader,
+}
+
+impl ChunkedResponse {
+    /// Reads the first chunk, for which the caller has reserved [`chunk_memory_bytes`]. The encoder
+    /// occupies `encoder_bytes`. Blocks the thread.
+    pub(super) fn start(
+        encoder: ResponseEncoder,
+        encoder_bytes: usize,
+        memory_budget: &ClientBudget,
+        protocol: Protocol,
+    ) -> Result<ChunkedResponse, Status> {
+        let mut reader = ChunkReader {
+            encoder,
+            encoder_reservation: memory_budget
+                .force_reserve(MemoryAccount::Responses, encoder_bytes),
+            memory_budget: memory_budget.clone(),
+            protocol,
+            unsent_chunks: watch::Sender::new(()),
+            is_short_of_memory: false,
+            view_refresh_time: Instant::now(),
+        };
+        let first_chunk = reader.read_chunk(CHUNK_BYTES, None)?;
+        Ok(ChunkedResponse { first_chunk, reader })
+    }
+
+    /// Spawns the task that reads the other chunks, each with one of `permits`.
+    pub(super) fn spawn(self, member: LocalMember, permits: Arc<Semaphore>) -> ResponseChunks {
+        let total_bytes = self.first_chunk.len() + self.reader.encoder.remaining_bytes();
+        ResponseChunks::spawn(total_bytes, |sender| async move {
+            if let Err(status) = self.send_chunks(&member, &permits, &sender).await {
+                let _ = sender.send(Err(status)).await;
+            }
+        })
+    }
+
+    /// Sends all chunks. Stops early on error or if the client disconnects.
+    async fn send_chunks(
+        self,
+        member: &LocalMember,
+        permits: &Arc<Semaphore>,
+        sender: &ChunkSender,
+    ) -> Result<(), Status> {
+        let mut reader = self.reader;
+        let mut next_chunk = Some(self.first_chunk);
+        loop {
+            reader.encoder_reservation.set_awaiting_client(true);
+            if let Some(chunk) = next_chunk
+                && (sender.send(Ok(chunk)).await.is_err() || reader.encoder.is_finished())
+            {
+                return Ok(());
+            }
+            let remainder_reservation = reader.wait_for_client(member, sender).await?;
+
+            // Do not count this time as a client stall: the client may leave its other responses
+            // unread while it waits for this chunk.
+            reader.encoder_reservation.set_awaiting_client(false);
+            let permit = Arc::clone(permits).acquire_owned().await;
+            let read_with_permit = move || {
+                let _permit = permit;
+                reader.read_next_chunk(remainder_reservation).map(|chunk| (chunk, reader))
+            };
+            // Run ahead of the queued jobs. Otherwise, every chunk would wait for all other reads.
+            (next_chunk, reader) = member.run_first_on_read_pool(read_with_permit).await??;
+        }
+    }
+}
+
+/// Reads the chunks of one response.
+struct ChunkReader {
+    encoder: ResponseEncoder,
+    encoder_reservation: MemoryReservation,
+    memory_budget: ClientBudget,
+    protocol: Protocol,
+    /// Has one receiver for each chunk that is still in memory.
+    unsent_chunks: watch::Sender<()>,
+    /// Whether the last attempt to reserve memory for a chunk failed.
+    is_short_of_memory: bool,
+    /// The last time that the newest view still contained the revision being read.
+    view_refresh_time: Instant,
+}
+
+impl ChunkReader {
+    /// Reads a chunk whose size depends on the available memory. Returns `None` if the earlier
+    /// chunks must be sent first.
+    fn read_next_chunk(
+        &mut self,
+        remainder_reservation: Option<MemoryReservation>,
+    ) -> Result<Option<Bytes>, Status> {
+        if remainder_reservation.is_some() {
+            return self
+                .read_chunk(self.encoder.remaining_bytes(), remainder_reservation)
+                .map(Some);
+        }
+
+        let memory_bytes = chunk_memory_bytes(&self.encoder, self.protocol);
+        let reservation = self.memory_budget.try_reserve(MemoryAccount::Responses, memory_bytes);
+        self.is_short_of_memory = reservation.is_none();
+        if reservation.is_some() {
+            self.read_chunk(CHUNK_BYTES, reservation).map(Some)
+        } else if self.unsent_chunks.is_closed() {
+            self.read_chunk(SMALL_CHUNK_BYTES, None).map(Some)
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Reads a chunk, and charges it to the client until it has been sent.
+    fn read_chunk(
+        &mut self,
+        target_bytes: usize,
+        reservation: Option<MemoryReservation>,
+    ) -> Result<Bytes, Status> {
+        let capacity = self.encoder.remaining_bytes().min(target_bytes + target_bytes / 16);
+        let mut chunk = BytesMut::with_capacity(capacity);
+        self.encoder.encode_chunk(&mut chunk, target_bytes).map_err(IntoStatus::into_status)?;
+
+        let mut reservation = reservation
+            .unwrap_or_else(|| self.memory_budget.force_reserve(MemoryAccount::Responses, 0));
+        reservation.resize(chunk.len());
+        reservation.set_awaiting_client(true);
+        Ok(bytes_with_owner(chunk, (reservation, self.unsent_chunks.subscribe())))
+    }
+
+    /// Waits until the connection is ready for another chunk, moving to the newest view meanwhile.
+    /// If the view is stale, returns a memory reservation for the rest of the response.
+    async fn wait_for_client(
+        &mut self,
+        member: &LocalMember,
+        sender: &ChunkSender,
+    ) -> Result<Option<MemoryReservation>, Status> {
+        // Time spent reading a chunk from disk is not the client's fault, so fail only after having
+        // waited for the client at least once.
+        let mut has_waited = false;
+        loop {
+            if member.move_to_newest_view(&mut self.encoder) {
+                self.view_refresh_time = Instant::now();
+            }
+
+            let view_age = self.view_refresh_time.elapsed();
+            let remainder_bytes = self.protocol.response_memory_bytes(
+                self.encoder.remaining_bytes(),
+                self.encoder.remaining_keys(),
+            );
+            if view_age > STALE_VIEW_GRACE_PERIOD
+                && let Some(remainder_reservation) =
+                    self.memory_budget.try_reserve(MemoryAccount::Responses, remainder_bytes)
+            {
+                return Ok(Some(remainder_reservation));
+            }
+
+            let limits = self.memory_budget.limits();
+            let stall_timeout =
+                limits.get_duration(Limit::StallSeconds).saturating_mul(STALE_VIEW_STALL_FACTOR);
+            if has_waited && view_age.saturating_sub(STALE_VIEW_GRACE_PERIOD) > stall_timeout {
+                limits.record_refusal(Limit::StallSeconds, "");
+                let message = "the response's revision was compacted, and the member has no memory for the \
+                     rest of the response";
+                return Err(Status::new(Code::Unavailable, message));
+            }
+
+            let readiness = async {
+                if self.is_short_of_memory {
+                    self.unsent_chunks.closed().await;
+                }
+                sender.reserve().await
+            };
+            if tokio::time::timeout(VIEW_REFRESH_INTERVAL, readiness).await.is_ok() {
+                return Ok(None);
+            }
+            has_waited = true;
+        }
+    }
+}
