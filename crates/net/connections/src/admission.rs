@@ -310,6 +310,10 @@ impl ConnectionAdmission {
                 if let Poll::Ready(outcome) = connection_future.as_mut().poll(cx) {
                     return Poll::Ready(Some(outcome));
                 }
+                if client.is_closed() {
+                    break;
+                }
+
                 let needs_ticks =
                     client.is_awaiting_client() || self.incoming.borrow().is_taking_turns();
                 if stall_timer.is_none() && !needs_ticks {

@@ -246,6 +246,11 @@ impl MemoryBudget {
         self.gauge.free_bytes(Level::High) == 0
     }
 
+    /// Returns whether memory has kept growing although connections are being closed.
+    pub fn is_full(&self) -> bool {
+        self.measured_bytes() >= self.gauge.level_bytes(Level::Full)
+    }
+
     /// Returns the bytes that each account may hold regardless of pressure. They keep calls
     /// moving, including the compaction or deletion that would end the pressure.
     pub fn guaranteed_bytes(&self) -> usize {

@@ -8,6 +8,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use mainstay_limits::Limit;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation, PendingReservation};
 use mainstay_types::limits::{
     CLIENT_PROGRESS_BYTES_MIN, SMALL_MESSAGE_BYTES_MAX, SMALL_RESERVATION_BYTES_MAX,
@@ -59,6 +60,10 @@ impl IncomingData {
 
         if self.has_room() {
             self.state = ReadState::Reading;
+        } else if self.client.budget().is_full() {
+            // Thousands of connections may each read a frame before the closed ones get to run.
+            self.client.close(Limit::Memory);
+            return Poll::Pending;
         } else if matches!(self.state, ReadState::Reading) {
             let turn_bytes = TURN_BYTES_MAX.min(self.client.budget().guaranteed_bytes());
             self.state =
