@@ -1,6 +1,5 @@
 //! Building blocks for the scenarios: server processes, workloads, probes, statistics and reports.
 
-pub(crate) mod cgroup;
 pub(crate) mod charts;
 pub(crate) mod disk_probe;
 pub(crate) mod fanout;

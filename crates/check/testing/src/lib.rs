@@ -15,6 +15,7 @@
 
 #[cfg(feature = "ca")]
 pub mod ca;
+mod cgroup;
 mod directory;
 mod etcd_process;
 mod hosts;
@@ -33,6 +34,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
+pub use cgroup::MemoryCgroup;
 pub use directory::TestDirectory;
 pub use etcd_process::{EtcdProcess, EtcdWaitError};
 pub use hosts::{HostsError, SimulatedHosts};

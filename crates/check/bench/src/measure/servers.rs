@@ -9,12 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::ca::{TestCa, replace_file};
-use mainstay_testing::{EtcdProcess, MemberFlags, SimulatedHosts};
+use mainstay_testing::{EtcdProcess, MemberFlags, MemoryCgroup, SimulatedHosts};
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::measure::cgroup::Cgroup;
 use crate::measure::grpc_client::{Connection, Endpoint, encode_message};
 use crate::measure::runner::LoadTarget;
 
@@ -198,7 +197,7 @@ impl ServerProcess {
     /// Starts the server in a cgroup without waiting.
     pub(crate) fn spawn_in_cgroup(
         spec: &ServerSpec<'_>,
-        cgroup: &Cgroup,
+        cgroup: &MemoryCgroup,
     ) -> anyhow::Result<ServerProcess> {
         ServerProcess::spawn_with(spec, cgroup.command(spec.binary))
     }

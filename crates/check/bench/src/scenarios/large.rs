@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::MemoryCgroup;
 
-use crate::measure::cgroup::Cgroup;
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, GrpcError};
 use crate::measure::loads::{KeySpace, LoadKind};
@@ -38,7 +38,7 @@ pub(crate) async fn run_benchmark(
         spec.flags.insert(0, UNLIMITED_QUOTA_FLAG.to_owned());
         remove_data_dir(&spec.data_dir)?;
 
-        let cgroup = Cgroup::new("first", memory_limit_bytes)?;
+        let cgroup = MemoryCgroup::new("first", memory_limit_bytes)?;
         let mut benchmark =
             LargeDatabaseBenchmark { config, spec: &spec, metrics: RunMetrics::default() };
         let result = benchmark.measure_all(&cgroup, memory_limit_bytes).await;
@@ -69,7 +69,7 @@ struct LargeDatabaseBenchmark<'a> {
 impl LargeDatabaseBenchmark<'_> {
     async fn measure_all(
         &mut self,
-        cgroup: &Cgroup,
+        cgroup: &MemoryCgroup,
         memory_limit_bytes: u64,
     ) -> anyhow::Result<()> {
         let (server, _) = self.start_server(cgroup).await?;
@@ -104,10 +104,13 @@ impl LargeDatabaseBenchmark<'_> {
         self.measure_task(&server, 60, "save", run_cli_tool(&etcdctl, &save_args)).await?;
         std::fs::remove_file(&snapshot_path).context(snapshot_arg)?;
 
-        self.replace_member(server, &Cgroup::new("second", memory_limit_bytes)?).await
+        self.replace_member(server, &MemoryCgroup::new("second", memory_limit_bytes)?).await
     }
 
-    async fn start_server(&self, cgroup: &Cgroup) -> anyhow::Result<(ServerProcess, Duration)> {
+    async fn start_server(
+        &self,
+        cgroup: &MemoryCgroup,
+    ) -> anyhow::Result<(ServerProcess, Duration)> {
         let started_at = Instant::now();
         let server = ServerProcess::spawn_in_cgroup(self.spec, cgroup)?;
         server.wait_ready(started_at).await?;
@@ -185,7 +188,7 @@ impl LargeDatabaseBenchmark<'_> {
     async fn replace_member(
         &mut self,
         old_member: ServerProcess,
-        cgroup: &Cgroup,
+        cgroup: &MemoryCgroup,
     ) -> anyhow::Result<()> {
         let mut spec = self.spec.clone();
         spec.name = "second";

@@ -42,6 +42,11 @@ impl SyscallFault {
         SyscallFault::attach(pid, syscall, action, &["-P", path])
     }
 
+    /// Keeps every sync of process `pid` from returning until the fault is dropped.
+    pub(crate) fn stall_syncs(pid: u32) -> Option<SyscallFault> {
+        SyscallFault::attach(pid, "fsync,fdatasync", "delay_exit=600s", &[])
+    }
+
     /// Kills process `pid` when one of its threads enters `syscall` for the `nth` time (1-based).
     pub(crate) fn kill_at(pid: u32, syscall: &str, nth: u32) -> Option<SyscallFault> {
         SyscallFault::attach(pid, syscall, &format!("signal=KILL:when={nth}"), &[])

@@ -1,31 +1,33 @@
-//! Checks that members stay within their memory limit while one large key is rewritten, and under
-//! mixes of heavy clients.
+//! Checks that members stay within their memory limit, and refuse nothing while memory is free.
+//!
+//! `free_memory` and `heavy` test one half each. `parity` tests both on random workloads, with
+//! upstream etcd as the control.
 
+mod clients;
+mod container;
+mod free_memory;
 mod heavy;
+mod link;
+mod parity;
+mod support;
+mod workload;
 
 use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
 use mainstay_proto::etcdserverpb as pb;
 
+use self::support::peak_rss_mib;
 use crate::long_timeouts;
 
 const MEMORY_LIMIT_MIB: u64 = 192;
 /// Number of 1 MiB puts. Their Raft entries alone would exceed the limit if they stayed in memory.
 const PUT_COUNT: u64 = 200;
 
-fn peak_rss_mib(pid: u32) -> u64 {
-    let status =
-        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the member is running");
-    let field = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
-    let peak_kib: u64 = field.and_then(|field| field.parse().ok()).expect("Linux reports VmHWM");
-    peak_kib >> 10
-}
-
 #[tokio::test]
-async fn member_stays_within_gomemlimit_during_large_puts_and_restart() {
+async fn member_stays_within_memory_limit_during_large_puts_and_restart() {
     let directory = TestDirectory::new("memory-limit");
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
-        .env("GOMEMLIMIT", &format!("{MEMORY_LIMIT_MIB}MiB"));
+        .flag(&format!("--limits=memory-bytes={MEMORY_LIMIT_MIB}MiB"));
     let member = spec.run().expect("the Mainstay binary exists");
     let client = Client::connect(&member.endpoint(), &long_timeouts::options())
         .await

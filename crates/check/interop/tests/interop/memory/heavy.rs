@@ -13,7 +13,7 @@ use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use tokio::task::JoinSet;
 
-use crate::long_timeouts;
+use super::support::{connect, peak_rss_mib, put_request};
 use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
 const MEMORY_LIMIT_MIB: u64 = 256;
@@ -64,24 +64,11 @@ fn key_count() -> usize {
     gate_or_soak(200, 1_000)
 }
 
-fn put_request(key: String, value_len: usize, prev_kv: bool) -> pb::PutRequest {
-    pb::PutRequest {
-        key: key.into(),
-        value: vec![7; value_len].into(),
-        prev_kv,
-        ..Default::default()
-    }
-}
-
 fn watch_all_request() -> pb::WatchRequest {
     let key = "k".into();
     let range_end = "l".into();
     let create = pb::WatchCreateRequest { key, range_end, start_revision: 2, ..Default::default() };
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
-}
-
-async fn connect(endpoint: &str) -> Client {
-    Client::connect(endpoint, &long_timeouts::options()).await.expect("the client connects")
 }
 
 /// Sends a POST to the JSON gateway, and returns the length of the response body.
@@ -251,7 +238,7 @@ fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]
         let peak_mib = cluster
             .nodes
             .iter()
-            .map(|node| super::peak_rss_mib(node.pid().expect("the member is running")))
+            .map(|node| peak_rss_mib(node.pid().expect("the member is running")))
             .max();
         println!(
             "{mix:?}: {:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB",

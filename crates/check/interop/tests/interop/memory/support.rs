@@ -1,0 +1,47 @@
+//! Requests and measurements that the memory tests share.
+
+use mainstay_client::Client;
+use mainstay_proto::etcdserverpb as pb;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::long_timeouts;
+
+pub(super) fn put_request(key: String, value_len: usize, prev_kv: bool) -> pb::PutRequest {
+    pb::PutRequest {
+        key: key.into(),
+        value: vec![7; value_len].into(),
+        prev_kv,
+        ..Default::default()
+    }
+}
+
+pub(super) async fn connect(endpoint: &str) -> Client {
+    Client::connect(endpoint, &long_timeouts::options()).await.expect("the client connects")
+}
+
+pub(super) fn get_request(key: &'static str) -> pb::RangeRequest {
+    pb::RangeRequest { key: key.into(), ..Default::default() }
+}
+
+/// Lets this process open thousands of connections.
+pub(super) fn raise_descriptor_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        .expect("the soft limit may equal the hard limit");
+}
+
+pub(super) fn peak_rss_mib(pid: u32) -> u64 {
+    read_status_mib(pid, "VmHWM:").expect("the member is running")
+}
+
+/// Returns the anonymous memory of a process, or `None` if it has exited.
+pub(super) fn anonymous_mib(pid: u32) -> Option<u64> {
+    read_status_mib(pid, "RssAnon:")
+}
+
+fn read_status_mib(pid: u32, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let (_, rest) = status.split_once(field)?;
+    let kib: u64 = rest.split_whitespace().next()?.parse().ok()?;
+    Some(kib >> 10)
+}
