@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, unshare_command};
 use mainstay_proto::etcdserverpb::request_op::Request as Op;
 use mainstay_testing::ca::replace_file;
@@ -21,6 +22,12 @@ fn member_spec(directory: &TestDirectory) -> LaunchSpec {
         .flag("--election-timeout=50000")
 }
 
+async fn connect_and_read(endpoint: String) -> Client {
+    let client = connect(&endpoint).await;
+    client.kv().range(get_request("k")).await.expect("the range succeeds");
+    client
+}
+
 #[tokio::test]
 async fn idle_connections_do_not_lock_out_new_clients() {
     const CONNECTION_COUNT: usize = 2_100;
@@ -32,10 +39,10 @@ async fn idle_connections_do_not_lock_out_new_clients() {
         let member = spec.run().expect("Mainstay is built");
         let mut clients = Vec::new();
         let connect_all = async {
-            for _ in 0..CONNECTION_COUNT {
-                let client = connect(&member.endpoint()).await;
-                client.kv().range(get_request("k")).await.expect("the range succeeds");
-                clients.push(client);
+            while clients.len() < CONNECTION_COUNT {
+                let batch: JoinSet<_> =
+                    (0..100).map(|_| connect_and_read(member.endpoint())).collect();
+                clients.extend(batch.join_all().await);
             }
         };
         let result = tokio::time::timeout(TIMEOUT, connect_all).await;

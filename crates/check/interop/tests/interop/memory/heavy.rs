@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::{BufMut as _, Bytes};
 use mainstay_client::Client;
 use mainstay_env::Rng as _;
 use mainstay_interop::cluster::{ClusterSpec, Implementation};
@@ -11,9 +12,10 @@ use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::{TIMEOUT, gate_or_soak, http};
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::support::{connect, peak_rss_mib, put_request};
+use super::support::{connect, peak_anonymous_mib, put_request};
 use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
 const MEMORY_LIMIT_MIB: u64 = 256;
@@ -36,11 +38,13 @@ enum HeavyWorkload {
     UnreadLists,
     UnreadWatches,
     OpenStreams,
+    /// Sends more incomplete requests than fit into the memory, and must be disconnected.
+    IncompleteRequests,
 }
 
 impl HeavyWorkload {
-    /// Every workload, with its number of connections in a soak test.
-    const ALL: [(HeavyWorkload, usize); 13] = {
+    /// The workloads that are mixed, with their numbers of connections in a soak test.
+    const MIXED: [(HeavyWorkload, usize); 13] = {
         use HeavyWorkload::*;
         [
             (Writers, 3),
@@ -97,6 +101,33 @@ async fn put_concurrently(client: &Client, count: usize, request: pb::PutRequest
 async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
     let _calls = start_grpc_calls(endpoint, method, &request, count).await;
     tokio::time::sleep(STALL_DURATION).await;
+}
+
+async fn send_incomplete_requests_until_closed(endpoint: &str) {
+    let address = endpoint.replace("http://", "");
+    let socket = TcpStream::connect(&address).await.expect("the member is listening");
+    let (mut sender, connection) =
+        h2::client::handshake(socket).await.expect("the HTTP/2 handshake succeeds");
+    let connection = tokio::spawn(connection);
+
+    let mut message = vec![0];
+    message.put_u32(1_400_000);
+    message.resize(1 << 20, 0);
+    let message = Bytes::from(message);
+
+    let mut calls = Vec::new();
+    for _ in 0..2 * MEMORY_LIMIT_MIB {
+        let head = ::http::Request::post(format!("http://{address}/etcdserverpb.KV/Put"));
+        let head =
+            head.header("content-type", "application/grpc").body(()).expect("the request is valid");
+        sender = sender.ready().await.expect("the connection is open");
+        calls.push(sender.send_request(head, false).expect("the request is sent"));
+    }
+    for (_, body) in &mut calls {
+        // This fails if the member has already closed the connection.
+        let _ = body.send_data(message.clone(), false);
+    }
+    assert!(tokio::time::timeout(TIMEOUT, connection).await.is_ok(), "the connection stays open");
 }
 
 /// Runs one client. If it reads its responses, they must be complete despite the memory limit.
@@ -173,6 +204,7 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
             send_without_reading(&endpoint, "Watch/Watch", watch_all_request().encode_to_vec(), 200)
                 .await
         }
+        HeavyWorkload::IncompleteRequests => send_incomplete_requests_until_closed(&endpoint).await,
         HeavyWorkload::OpenStreams => {
             send_without_reading(&endpoint, "Watch/Watch", Vec::new(), 10 * key_count()).await
         }
@@ -238,7 +270,7 @@ fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]
         let peak_mib = cluster
             .nodes
             .iter()
-            .map(|node| peak_rss_mib(node.pid().expect("the member is running")))
+            .map(|node| peak_anonymous_mib(node.pid().expect("the member is running")))
             .max();
         println!(
             "{mix:?}: {:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB",
@@ -253,7 +285,9 @@ fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]
             http_client.request("GET", "/metrics", &[], b"").expect("fetch the metrics").text();
         let is_account_empty =
             |name| metrics.contains(&format!("_bytes{{account=\"{name}\"}} 0\n"));
-        ["calls", "untrusted", "requests", "responses"].into_iter().all(is_account_empty)
+        ["calls", "untrusted", "incoming", "requests", "responses"]
+            .into_iter()
+            .all(is_account_empty)
     });
 }
 
@@ -261,8 +295,13 @@ fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]
 fn all_heavy_workloads_together_stay_within_memory_limit() {
     run_workload_mixes(
         1,
-        &[HeavyWorkload::ALL.map(|(workload, count)| (workload, count.div_ceil(2))).into()],
+        &[HeavyWorkload::MIXED.map(|(workload, count)| (workload, count.div_ceil(2))).into()],
     );
+}
+
+#[test]
+fn connection_whose_incomplete_requests_exceed_memory_limit_is_closed() {
+    run_workload_mixes(1, &[vec![(HeavyWorkload::IncompleteRequests, 1)]]);
 }
 
 #[test]
@@ -270,7 +309,7 @@ fn all_heavy_workloads_together_stay_within_memory_limit() {
 fn random_heavy_workload_mixes_stay_within_memory_limit() {
     let mut rng = mainstay_env_os::OsRng::new();
     let mut pick_workload =
-        |_| HeavyWorkload::ALL[(rng.next_u64() % HeavyWorkload::ALL.len() as u64) as usize];
+        |_| HeavyWorkload::MIXED[(rng.next_u64() % HeavyWorkload::MIXED.len() as u64) as usize];
     for member_count in [1, 3] {
         let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick_workload).collect()).collect();
         run_workload_mixes(member_count, &mixes);

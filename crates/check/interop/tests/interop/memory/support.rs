@@ -34,6 +34,11 @@ pub(super) fn peak_rss_mib(pid: u32) -> u64 {
     read_status_mib(pid, "VmHWM:").expect("the member is running")
 }
 
+/// Returns the peak RSS without the pages of the executable, which the kernel can reclaim.
+pub(super) fn peak_anonymous_mib(pid: u32) -> u64 {
+    peak_rss_mib(pid) - read_status_mib(pid, "RssFile:").expect("the member is running")
+}
+
 /// Returns the anonymous memory of a process, or `None` if it has exited.
 pub(super) fn anonymous_mib(pid: u32) -> Option<u64> {
     read_status_mib(pid, "RssAnon:")
