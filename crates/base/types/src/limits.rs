@@ -107,11 +107,7 @@ pub const KEPT_LOG_FREE_BYTES_MIN: u64 = 8 * WAL_SEGMENT_BYTES;
 /// alarms and deletions can still be applied.
 pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
 
-/// On a member with less memory than this, the following limits shrink proportionally (Mainstay):
-/// [`SNAPSHOT_BYTES`], [`PROPOSAL_WINDOW_BYTES`], [`RAFT_BACKLOG_BYTES_MAX`],
-/// [`CATCHUP_BYTES_MAX`] and [`OVERLAY_BYTES_MAX`].
-pub const MEMORY_FOR_FULL_LIMITS_BYTES: u64 = 4 << 30;
-/// Lower bound for the limits that shrink with available memory (Mainstay). It fits two requests of
+/// Lower bound for the limits that shrink when memory is short (Mainstay). It fits two requests of
 /// the default maximum size.
 pub const SHRUNK_LIMIT_BYTES_MIN: u64 = 4 << 20;
 

@@ -90,8 +90,7 @@ impl World {
 
         if let Some(progress) = &mut watcher.progress {
             let member = &process.member;
-            progress
-                .check_not_overdue(member.handle.view().revision(), member.synced_watch_revision());
+            progress.check_not_overdue(member.handle.revision(), member.synced_watch_revision());
             let is_sent = process.request_watch_progress(&mut self.ctx, stream);
             if is_sent {
                 progress.record_request();

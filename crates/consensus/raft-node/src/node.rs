@@ -7,7 +7,9 @@ use mainstay_raft::{
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
-use crate::followers::{FollowerMonitor, add_health_report, is_removing_leader_of_two_voters};
+use crate::followers::{
+    FollowerMonitor, Shortages, add_health_report, is_removing_leader_of_two_voters,
+};
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{ForwardedProposals, Proposal, WaitQueue};
 use crate::read_requests::ReadRequests;
@@ -47,6 +49,8 @@ pub struct RaftNode {
     raft: Raft,
     config: RaftNodeConfig,
     policy: SnapshotPolicy,
+    /// The current limit on applied entries in memory.
+    catchup_bytes: u64,
     /// Ticks since startup.
     now: u64,
     applied: Index,
@@ -60,7 +64,7 @@ pub struct RaftNode {
     followers: FollowerMonitor,
     /// Proposals are queued until this tick. See [`RaftInput::Resumed`].
     proposals_wait_until: u64,
-    is_disk_full: bool,
+    shortages: Shortages,
     /// Whether the local log has lost entries or diverged, or the configuration is wrong. All later
     /// messages are dropped, because voting or accepting a snapshot could lose acknowledged writes.
     is_halted: bool,
@@ -103,11 +107,12 @@ impl RaftNode {
         let applied_index = raft.status().applied;
         let mut node = RaftNode {
             policy: SnapshotPolicy::new(&config, applied_index, raft.applied_bytes()),
+            catchup_bytes: config.catchup_bytes,
             local_queue: WaitQueue::new(config.proposals_waiting_bytes),
             forwarded_queue: WaitQueue::new(limits::FORWARDED_PROPOSALS_BYTES_MAX),
             proposals_wait_until: 0,
             followers: FollowerMonitor::new(config.raft.election_tick),
-            is_disk_full: false,
+            shortages: Shortages::default(),
             is_halted: false,
             raft,
             config,
@@ -179,7 +184,9 @@ impl RaftNode {
                 }
             }
             RaftInput::LogRead(read, entries) => self.raft.send_entries_from_storage(read, entries),
-            RaftInput::DiskFull(is_full) => self.is_disk_full = is_full,
+            RaftInput::DiskFull(is_full) => self.shortages.is_disk_full = is_full,
+            RaftInput::MemoryFull(is_full) => self.shortages.is_memory_full = is_full,
+            RaftInput::QueueAllowance(bytes) => self.set_queue_allowance(bytes),
             RaftInput::ReturnUnsent(message) => self.retry_unsent_proposals(message),
             RaftInput::Unreachable(peer) => self.raft.report_unreachable(peer),
             RaftInput::PeerExited(peer) => self.raft.report_peer_exited(peer),
@@ -187,6 +194,22 @@ impl RaftNode {
             RaftInput::TransferLeader(to) => self.raft.transfer_leader(to),
             RaftInput::Campaign => self.raft.campaign(),
         }
+    }
+
+    /// Limits the memory for entries and forwarded proposals. Local proposals are exempt, because
+    /// the caller limits them.
+    fn set_queue_allowance(&mut self, bytes: u64) {
+        let config = &self.config;
+        self.raft.set_byte_limits(
+            config.raft.max_unapplied_bytes.min(bytes),
+            config.raft.max_inflight_bytes.min(bytes),
+        );
+        self.policy.set_snapshot_bytes(config.snapshot_bytes.min(bytes));
+        // The queue holds the proposal windows of four followers.
+        let forwarded_bytes = limits::FORWARDED_PROPOSALS_BYTES_MAX.min(bytes.saturating_mul(4));
+        self.forwarded_queue.set_bytes_max(forwarded_bytes);
+        self.catchup_bytes = config.catchup_bytes.min(bytes);
+        self.raft.evict_to_bytes(bytes);
     }
 
     /// Appends the effects of all inputs since the last flush to `effects`.
@@ -208,7 +231,7 @@ impl RaftNode {
     fn push_effects(&mut self, mut output: RaftOutput, effects: &mut Vec<Effect>) {
         let needs_persist = output.needs_storage();
         if !output.messages.is_empty() {
-            add_health_report(&mut output.messages, self.applied, self.is_disk_full);
+            add_health_report(&mut output.messages, self.applied, self.shortages);
             self.raft.add_term_start_to_heartbeats(&mut output.messages);
             self.followers.request_pre_vote_on_transfer(&mut output.messages);
             effects.push(Effect::Send(output.messages));
@@ -494,7 +517,7 @@ impl RaftNode {
         if let Some(compaction_index) = self.policy.poll_compaction(index) {
             self.raft.compact(compaction_index);
         }
-        self.raft.evict_to_bytes(self.config.catchup_bytes);
+        self.raft.evict_to_bytes(self.catchup_bytes);
 
         self.campaign_if_only_voter();
     }
@@ -546,7 +569,14 @@ impl RaftNode {
     /// Returns whether a quorum depends on a voter whose disk is full, because too few responsive
     /// voters have free space. Returns `None` if this member is not the leader or cannot tell yet.
     pub fn quorum_depends_on_full_disk(&self) -> Option<bool> {
-        self.followers.quorum_depends_on_full_disk(&self.raft, self.is_disk_full)
+        let is_full = |shortages: Shortages| shortages.is_disk_full;
+        self.followers.quorum_depends_on_full_voter(&self.raft, self.shortages, is_full)
+    }
+
+    /// Like [`RaftNode::quorum_depends_on_full_disk`], but for [`RaftInput::MemoryFull`].
+    pub fn quorum_depends_on_full_memory(&self) -> Option<bool> {
+        let is_full = |shortages: Shortages| shortages.is_memory_full;
+        self.followers.quorum_depends_on_full_voter(&self.raft, self.shortages, is_full)
     }
 
     /// Returns the oldest entry that the log files have to keep for followers.

@@ -104,6 +104,10 @@ impl SnapshotPolicy {
         }
     }
 
+    pub(crate) fn set_snapshot_bytes(&mut self, bytes: u64) {
+        self.snapshot_bytes = bytes;
+    }
+
     /// Counts `bytes` of newly applied entries, and returns whether to start a snapshot now.
     pub(crate) fn poll_snapshot(&mut self, applied_index: Index, bytes: u64) -> bool {
         self.bytes_since_snapshot += bytes;

@@ -60,6 +60,11 @@ impl<T> WaitQueue<T> {
         self.bytes
     }
 
+    /// Changes the limit for new items.
+    pub(crate) fn set_bytes_max(&mut self, bytes_max: u64) {
+        self.bytes_max = bytes_max;
+    }
+
     /// Adds an item. Returns `false` if the queue is full.
     #[must_use]
     pub(crate) fn push(&mut self, item: T, bytes: u64, expires_at: u64) -> bool {

@@ -242,6 +242,17 @@ impl Raft {
         self.log.compact(index);
     }
 
+    /// Changes [`crate::RaftConfig::max_unapplied_bytes`] and
+    /// [`crate::RaftConfig::max_inflight_bytes`]. Entries beyond the new limits are kept.
+    pub fn set_byte_limits(&mut self, max_unapplied_bytes: u64, max_inflight_bytes: u64) {
+        self.config.max_unapplied_bytes = max_unapplied_bytes;
+        self.config.max_inflight_bytes = max_inflight_bytes;
+        self.tracker.window.max_bytes = max_inflight_bytes;
+        for progress in self.tracker.progress.values_mut() {
+            progress.inflights.max_bytes = max_inflight_bytes;
+        }
+    }
+
     /// Evicts applied entries from memory until they use at most `max_bytes`. Followers that need
     /// them are served from storage.
     pub fn evict_to_bytes(&mut self, max_bytes: u64) {

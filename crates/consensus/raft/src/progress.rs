@@ -201,7 +201,7 @@ pub(crate) struct Inflights {
     window: VecDeque<InflightAppend>,
     bytes: u64,
     max_messages: usize,
-    max_bytes: u64,
+    pub(crate) max_bytes: u64,
 }
 
 impl Inflights {

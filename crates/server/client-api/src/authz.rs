@@ -254,10 +254,12 @@ pub(crate) async fn confirm_read<'c>(
     is_serializable: bool,
 ) -> Result<Cow<'c, Caller>, Status> {
     if is_serializable {
+        member.wait_for_view().await;
         return Ok(Cow::Borrowed(caller));
     }
 
     member.read_barrier().await?;
+    member.wait_for_view().await;
     if !member.auth_enabled() || caller.identity().revision == member.auth().revision() {
         return Ok(Cow::Borrowed(caller));
     }

@@ -25,7 +25,7 @@ use mainstay_member_runtime::{
     DbCopy, DiskState, MemberHandle, MemberIdentity, PublishedRaftStatus, RecentDelays,
     RequestError, RequestField, RuntimeOptions, WatchClient, WatchStream, WatcherPage,
 };
-use mainstay_mvcc::{KeyIndex, RangeChunks, RangeReply};
+use mainstay_mvcc::{KeyIndex, MvccError, RangeChunks, RangeReply, View};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{LeaseId, Version};
 
@@ -246,12 +246,22 @@ impl LocalMember {
 
     /// Returns the revision of the newest published view.
     pub(crate) fn revision(&self) -> i64 {
-        self.handle.view().revision()
+        self.handle.revision()
+    }
+
+    /// Returns the newest view, or `Unavailable` while a snapshot is installed.
+    fn view(&self) -> Result<Arc<View>, Status> {
+        self.handle.view().map_err(IntoStatus::into_status)
+    }
+
+    /// Waits for the installation of a snapshot to finish, if one is in progress.
+    pub(crate) async fn wait_for_view(&self) {
+        self.handle.wait_for_view().await;
     }
 
     /// Returns the newest key index. Only keys covered by the authorized request may be revealed.
-    pub(crate) fn key_index<T>(&self, _: &Authorized<T>) -> KeyIndex {
-        self.handle.view().key_index().clone()
+    pub(crate) fn key_index<T>(&self, _: &Authorized<T>) -> Result<KeyIndex, Status> {
+        Ok(self.view()?.key_index().clone())
     }
 
     /// Returns the leases with their keys.
@@ -288,16 +298,16 @@ impl LocalMember {
 
     /// Returns the current storage sizes and counters.
     pub(crate) fn sizes(&self) -> StoreSizes {
-        let view = self.handle.view();
+        let view = self.handle.view_summary();
         let backend = self.handle.backend();
         let disk_free = self.handle.disk_free_bytes();
         let disk_reserve = self.handle.disk_reserve_bytes();
         StoreSizes {
             db_bytes: backend.size(),
             db_in_use_bytes: backend.size_in_use(),
-            key_count: view.len() as u64,
-            revision: view.revision(),
-            compact_revision: view.compact_revision(),
+            key_count: view.key_count as u64,
+            revision: view.revision,
+            compact_revision: view.compact_revision,
             open_readers: backend.open_reader_count() as u64,
             proposals_pending: self.handle.proposals_pending() as u64,
             proposals_failed: self.handle.proposals_failed(),
@@ -393,7 +403,7 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<RangeReply, Status> {
-        let reply = self.handle.view().range(request).map_err(IntoStatus::into_status)?;
+        let reply = self.view()?.range(request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
     }
@@ -403,10 +413,19 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<(pb::RangeResponse, DeferredReads), Status> {
-        let reply = classify::execute_range(self.handle.view(), request)
-            .map_err(IntoStatus::into_status)?;
+        let reply =
+            classify::execute_range(self.view()?, request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
+    }
+
+    /// Executes the read of a health check. A member that is installing a snapshot passes, because
+    /// a restart would only make it begin again.
+    pub(crate) fn probe_range(&self, request: &pb::RangeRequest) -> Result<(), Status> {
+        match self.handle.view().and_then(|view| view.range(request)) {
+            Ok(_) | Err(MvccError::IndexUnloaded) => Ok(()),
+            Err(error) => Err(error.into_status()),
+        }
     }
 
     /// Starts a read like [`LocalMember::range`] whose keys are then fetched in chunks. Blocks the
@@ -419,15 +438,25 @@ impl LocalMember {
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<(RangeReply, RangeChunks), Status> {
         let chunked_range =
-            RangeChunks::plan(self.handle.view(), request).map_err(IntoStatus::into_status)?;
+            RangeChunks::plan(self.view()?, request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(chunked_range)
     }
 
     /// Moves a chunked read to the newest view, so that it does not pin old database pages.
     /// Returns `false` if the revision being read has been compacted in that view.
-    pub(crate) fn move_to_newest_view(&self, encoder: &mut ResponseEncoder) -> bool {
-        encoder.switch_view(&self.handle.view())
+    ///
+    /// # Errors
+    /// Fails if a snapshot needs the memory of the old view.
+    pub(crate) fn move_to_newest_view(
+        &self,
+        encoder: &mut ResponseEncoder,
+    ) -> Result<bool, Status> {
+        match self.view() {
+            Ok(view) => Ok(encoder.switch_view(&view)),
+            Err(status) if self.handle.must_release_old_views() => Err(status),
+            Err(_) => Ok(true),
+        }
     }
 
     /// Evaluates a read-only transaction at the newest view. Blocks the thread.
@@ -438,7 +467,7 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::TxnRequest>,
     ) -> Result<(pb::TxnResponse, DeferredReads), Status> {
-        let reply = classify::execute_read_only_txn(self.handle.view(), request)
+        let reply = classify::execute_read_only_txn(self.view()?, request)
             .map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
@@ -449,6 +478,7 @@ impl LocalMember {
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
+        self.wait_for_view().await;
         let member = self.clone();
         self.handle.run_on_read_pool(move || work(&member)).await.map_err(IntoStatus::into_status)
     }
@@ -623,7 +653,7 @@ impl LocalMember {
         self.handle.wait_for_compaction_hash(revision).await;
 
         self.run_on_read_pool(move |member| {
-            let view = member.handle.view();
+            let view = member.view()?;
             let kv_hash = member.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
             Ok(HashKvCallResult {
                 hash: kv_hash.hash,

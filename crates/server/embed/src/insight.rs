@@ -208,7 +208,7 @@ impl PeriodSampler {
         let period = pb::Period {
             start: start_ms,
             end: end_ms,
-            revision: self.handle.view().revision(),
+            revision: self.handle.revision(),
             db_bytes: backend.size(),
             db_bytes_in_use: backend.size_in_use(),
             resident_bytes: self.process_times.resident_bytes,
@@ -254,8 +254,10 @@ impl PeriodSampler {
             return Vec::new();
         }
 
+        let Ok(key_index) = self.handle.view().map(|view| view.key_index().clone()) else {
+            return Vec::new();
+        };
         self.last_size_measurement = Some((Instant::now(), applied_index));
-        let key_index = self.handle.view().key_index().clone();
         let request = pb::UsageRequest { by_group: true, limit: 32, ..Default::default() };
         mainstay_insight::report_usage(&key_index, &request).rows
     }

@@ -14,26 +14,15 @@ const INDEX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn track_index_memory(member: MemberHandle, budget: Arc<MemoryBudget>) {
     let mut memory_reservation =
         ClientBudget::new(&budget, "").force_reserve(MemoryAccount::Index, 0);
-    let mut last_measured_change_count = 0;
-    let mut index_bytes = 0;
-    let mut warning_threshold = budget.pressure_threshold() / 2;
+    let mut next_warning_bytes = 0;
 
     loop {
-        let key_index = member.view().key_index().clone();
-        // Measure the index again only if its change count has moved by more than 1/64.
-        if key_index.change_count().abs_diff(last_measured_change_count)
-            > last_measured_change_count / 64
-        {
-            last_measured_change_count = key_index.change_count();
-            index_bytes = key_index.memory_bytes();
-        }
-        drop(key_index);
-
+        let index_bytes = member.view_summary().index_bytes;
         let total_bytes =
             index_bytes + member.lease_table().memory_bytes() + member.auth().memory_bytes();
         memory_reservation.resize(total_bytes);
-        if total_bytes > warning_threshold {
-            warning_threshold = total_bytes + budget.pressure_threshold() / 8;
+        if total_bytes > next_warning_bytes.max(budget.pressure_threshold() / 2) {
+            next_warning_bytes = total_bytes + budget.pressure_threshold() / 8;
             tracing::warn!(
                 "index-bytes" = total_bytes,
                 "budget-bytes" = budget.pressure_threshold(),

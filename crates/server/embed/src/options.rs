@@ -115,7 +115,7 @@ pub(crate) fn runtime_options(
         scrub_bytes_per_second: config.scrub.rate_megabytes.saturating_mul(1_000_000),
         initial_cluster: other_initial_members(config),
         no_fsync: config.system.no_fsync,
-        limits: mainstay_member_runtime::ByteLimits::for_memory(budget.limit() as u64),
+        limits: mainstay_member_runtime::ByteLimits::default(),
         memory: Arc::clone(budget),
     }
 }

@@ -4,25 +4,48 @@
 //! leader can buffer, and a client that gives up while waiting leaves nothing in any queue.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_types::limits::{ITEM_OVERHEAD_BYTES, PROPOSALS_WAITING_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
+use crate::options::queue_allowance;
+use crate::threads::queue_counter::QueueCounter;
+
+/// A proposal's place in the window, which is released on drop.
+pub(crate) struct ProposalPermit {
+    _permit: OwnedSemaphorePermit,
+    bytes: usize,
+    admitted_bytes: Arc<QueueCounter>,
+}
+
+impl Drop for ProposalPermit {
+    fn drop(&mut self) {
+        self.admitted_bytes.subtract(self.bytes, Ordering::Relaxed);
+    }
+}
+
 /// Decides when a request may be queued for Raft.
 pub(crate) struct Admission {
-    /// The limit on pending proposals, with one permit per byte.
+    /// The limit on pending proposals, with one permit per byte while memory is free.
     proposal_window: Arc<Semaphore>,
     window_bytes: u32,
+    /// Total size of the proposals that hold a permit.
+    admitted_bytes: Arc<QueueCounter>,
+    memory: Arc<MemoryBudget>,
     /// Keeps linearizable reads from filling Raft's command queue.
     read_permits: Semaphore,
 }
 
 impl Admission {
-    pub(crate) fn new(window_bytes: u64) -> Admission {
+    pub(crate) fn new(window_bytes: u64, memory: Arc<MemoryBudget>) -> Admission {
         let window_bytes = u32::try_from(window_bytes).unwrap_or(u32::MAX);
         Admission {
             proposal_window: Arc::new(Semaphore::new(window_bytes as usize)),
             window_bytes,
+            admitted_bytes: Arc::default(),
+            memory,
             read_permits: Semaphore::new(PROPOSALS_WAITING_MAX / 4),
         }
     }
@@ -38,38 +61,77 @@ impl Admission {
     }
 
     /// Reserves capacity for a proposal, if enough is free and no other proposal is waiting.
-    pub(crate) fn try_admit_proposal(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.proposal_window).try_acquire_many_owned(self.required_permits(bytes)).ok()
+    pub(crate) fn try_admit_proposal(&self, bytes: usize) -> Option<ProposalPermit> {
+        let window = Arc::clone(&self.proposal_window);
+        let permit = window.try_acquire_many_owned(self.required_permits(bytes)).ok()?;
+        Some(self.record_admission(permit, bytes))
     }
 
     /// Waits for capacity in order of arrival. Waiting requests count towards the memory budget.
-    pub(crate) async fn admit_proposal(&self, bytes: usize) -> OwnedSemaphorePermit {
-        Arc::clone(&self.proposal_window)
-            .acquire_many_owned(self.required_permits(bytes))
-            .await
-            .expect("the semaphore is never closed")
+    pub(crate) async fn admit_proposal(&self, bytes: usize) -> ProposalPermit {
+        let window = Arc::clone(&self.proposal_window);
+        let permit = window.acquire_many_owned(self.required_permits(bytes)).await;
+        self.record_admission(permit.expect("the semaphore is never closed"), bytes)
     }
 
-    /// Returns the number of permits that a proposal needs.
+    fn record_admission(&self, permit: OwnedSemaphorePermit, bytes: usize) -> ProposalPermit {
+        let bytes = (bytes + ITEM_OVERHEAD_BYTES as usize).min(permit.num_permits());
+        self.admitted_bytes.add(bytes, Ordering::Relaxed);
+        ProposalPermit { _permit: permit, bytes, admitted_bytes: Arc::clone(&self.admitted_bytes) }
+    }
+
+    /// Returns how many bytes of proposals may be queued for Raft: those that are admitted, even
+    /// if the window has shrunk since, and another window of abandoned ones.
+    pub(crate) fn queued_bytes_max(&self) -> u64 {
+        let window_bytes = self.current_window_bytes();
+        window_bytes + window_bytes.max(self.admitted_bytes.load(Ordering::Relaxed) as u64)
+    }
+
+    fn current_window_bytes(&self) -> u64 {
+        queue_allowance(&self.memory).min(self.window_bytes.into())
+    }
+
+    /// Returns the number of permits that a proposal needs: its share of the current window.
     ///
     /// A proposal larger than the window takes all permits. Small proposals take a minimum number,
     /// so that a full window fills at most half of Raft's command queue.
     fn required_permits(&self, bytes: usize) -> u32 {
-        let bytes = u32::try_from(bytes as u64 + ITEM_OVERHEAD_BYTES).unwrap_or(u32::MAX);
+        let bytes = bytes as u64 + ITEM_OVERHEAD_BYTES;
+        let permits = bytes.saturating_mul(self.window_bytes.into()) / self.current_window_bytes();
         let min_permits = self.window_bytes / (PROPOSALS_WAITING_MAX as u32 / 2);
-        bytes.clamp(min_permits, self.window_bytes)
+        u32::try_from(permits).unwrap_or(u32::MAX).clamp(min_permits, self.window_bytes)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use mainstay_limits::ClientLimits;
+    use mainstay_limits::memory::{ClientBudget, MemoryAccount};
     use mainstay_types::limits::PROPOSAL_WINDOW_BYTES;
 
     use super::*;
 
     #[test]
+    fn proposal_window_shrinks_under_pressure_without_rejecting_admitted_proposals() {
+        let memory = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), 256 << 20));
+        let admission = Admission::new(PROPOSAL_WINDOW_BYTES, Arc::clone(&memory));
+        let fill_window = || -> Vec<_> {
+            std::iter::from_fn(|| admission.try_admit_proposal(1_000_000)).collect()
+        };
+        let permits = fill_window();
+        assert_eq!(permits.len(), 67);
+
+        let _index = ClientBudget::new(&memory, "").force_reserve(MemoryAccount::Index, 256 << 20);
+        assert!(admission.queued_bytes_max() > 67_000_000);
+
+        drop(permits);
+        assert_eq!(fill_window().len(), 4);
+        assert_eq!(admission.queued_bytes_max(), 8 << 20);
+    }
+
+    #[test]
     fn proposal_window_limits_small_writes_to_half_of_raft_queue() {
-        let admission = Admission::new(PROPOSAL_WINDOW_BYTES);
+        let admission = Admission::new(PROPOSAL_WINDOW_BYTES, MemoryBudget::for_tests());
         let permits: Vec<_> = std::iter::from_fn(|| admission.try_admit_proposal(20)).collect();
         assert_eq!(permits.len(), PROPOSALS_WAITING_MAX / 2);
     }

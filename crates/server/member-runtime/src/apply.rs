@@ -12,6 +12,7 @@ pub(crate) mod handle;
 pub(crate) mod membership;
 pub(crate) mod published_state;
 mod tokens;
+pub(crate) mod view_slot;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -49,8 +50,8 @@ use membership::complete_membership;
 const APPLY_BATCH_ENTRIES_MAX: usize = 256;
 /// Time after which the applier ends the current batch and sends its replies.
 const APPLY_BATCH_TIME_MAX: Duration = Duration::from_millis(20);
-/// How often a blocked applier checks whether the committer has caught up.
-const COMMITTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a blocked applier checks whether it can continue.
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Owns the state machine, applies entries to it and publishes the results.
 pub(crate) struct Applier {
@@ -65,6 +66,15 @@ pub(crate) struct Applier {
     has_failed: bool,
     /// Revision of the most recently applied compaction.
     compact_revision: i64,
+    /// While this is set, the state machine has no key index, and must not be used.
+    pending_install: Option<PendingInstall>,
+}
+
+/// A snapshot that is waiting for readers to release the old key index.
+struct PendingInstall {
+    snapshot: Snapshot,
+    /// When to load the snapshot regardless, because something else may be using the memory.
+    deadline: Duration,
 }
 
 /// Results of applying a batch of entries, delivered after the new view is published.
@@ -106,21 +116,39 @@ pub(crate) struct ApplyLoop {
     pub(crate) entries: std::vec::IntoIter<Entry>,
 }
 
+impl ApplyLoop {
+    fn continue_install(&self) -> NextTurn {
+        let next_turn = self.applier.lock().continue_install();
+        self.shared.consensus.process_pending_work();
+        next_turn
+    }
+}
+
+impl Drop for ApplyLoop {
+    /// Releases the readers that are waiting for a view, even after a panic.
+    fn drop(&mut self) {
+        self.shared.published.view().close();
+    }
+}
+
 impl Part for ApplyLoop {
     fn turn(&mut self) -> NextTurn {
         let ApplyLoop { shared, applier, commands, entries } = self;
+        if shared.published.view().is_withdrawn() {
+            return self.continue_install();
+        }
         if must_wait_for_committer(shared) {
             // Refresh the view, because a stale one pins pages that a commit on a full disk needs.
             applier.lock().publish_view();
-            return NextTurn::At(shared.clock.now() + COMMITTER_POLL_INTERVAL);
+            return NextTurn::At(shared.clock.now() + BLOCKED_POLL_INTERVAL);
         }
 
         let command = if entries.len() == 0 { commands.try_recv() } else { None };
         match command {
             Some(ApplyCommand::Apply(new_entries)) => *entries = new_entries.into_iter(),
             Some(ApplyCommand::InstallSnapshot(snapshot)) => {
-                applier.lock().install_snapshot(&snapshot);
-                shared.consensus.process_pending_work();
+                applier.lock().begin_install(snapshot);
+                return self.continue_install();
             }
             Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
             Some(ApplyCommand::TakeIndexCheckpoint(slot)) => {
@@ -171,7 +199,7 @@ pub(crate) fn must_wait_for_committer(shared: &Shared) -> bool {
     }
 
     let pending_bytes = shared.backend.pending_bytes();
-    let limits = shared.options.limits;
+    let limits = shared.options.limits.fit_into(&shared.options.memory);
     pending_bytes >= limits.overlay
         && (pending_bytes >= limits.buffered_rows_limit_on_full_disk()
             || !shared.space.is_db_full())
@@ -191,6 +219,7 @@ impl Applier {
             next_compaction_step_at: None,
             compaction: None,
             has_failed: false,
+            pending_install: None,
         };
         if applier.state_machine.is_compacting() {
             applier.begin_compaction(None);
@@ -487,7 +516,7 @@ impl Applier {
     /// the applied index is published.
     fn publish_archive_checkpoint(&self) {
         if let Some(archive) = &self.shared.options.archive {
-            let revision = self.shared.published.view().revision();
+            let revision = self.shared.published.revision();
             let (index, term) = self.state_machine.last_applied();
             archive.publish(index, term, revision, self.shared.clock.wall());
         }
@@ -500,8 +529,8 @@ impl Applier {
         }
     }
 
-    /// Replaces the entire state with the leader's snapshot, as a restart from its files would.
-    fn install_snapshot(&mut self, snapshot: &Snapshot) {
+    /// Frees the key index to make room for that of the leader's snapshot, unless it is outdated.
+    fn begin_install(&mut self, snapshot: Snapshot) {
         if snapshot.index <= self.applied_index {
             return;
         }
@@ -512,9 +541,38 @@ impl Applier {
             "applying snapshot"
         );
 
+        // The view goes first, so that no shard is left with the slow work of freeing the index.
+        self.shared.published.view().withdraw();
+        self.state_machine.unload_index();
+        let deadline = self.shared.clock.now() + self.shared.options.request_timeout();
+        self.pending_install = Some(PendingInstall { snapshot, deadline });
+    }
+
+    /// Installs the pending snapshot, unless it has to wait for memory.
+    fn continue_install(&mut self) -> NextTurn {
+        let shared = &*self.shared;
+        let now = shared.clock.now();
+        let may_wait = self.pending_install.as_ref().is_some_and(|install| now < install.deadline);
+        if may_wait && shared.must_release_old_views() && !shared.apply.is_stopping() {
+            return NextTurn::At(now + BLOCKED_POLL_INTERVAL);
+        }
+
+        if let Some(install) = self.pending_install.take() {
+            self.install_snapshot(&install.snapshot);
+        }
+        if self.has_failed {
+            NextTurn::Never
+        } else {
+            NextTurn::OnInput(self.next_compaction_step_at)
+        }
+    }
+
+    /// Replaces the entire state with the leader's snapshot, as a restart from its files would.
+    fn install_snapshot(&mut self, snapshot: &Snapshot) {
         if let Err(reason) = self.load_snapshot(snapshot) {
             tracing::error!("{reason}");
             self.shared.stop.fail(reason.to_string());
+            self.shared.published.view().close();
             self.has_failed = true;
             return;
         }
@@ -552,7 +610,7 @@ impl Applier {
             });
         }
 
-        let published_revision = shared.published.view().revision();
+        let published_revision = shared.published.revision();
         let revision = self.state_machine.view().revision();
         if revision < published_revision {
             return Err(SnapshotInstallError::LowerRevision { revision, published_revision });
@@ -584,7 +642,7 @@ impl Applier {
         shared.published.publish_snapshot(&self.state_machine);
         self.publish_archive_checkpoint();
 
-        let view = shared.published.view();
+        let view = self.state_machine.view();
         self.compact_revision = view.compact_revision();
         shared.watch.skip_to(view.revision());
         if self.compact_revision > 0 {

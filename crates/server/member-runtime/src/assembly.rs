@@ -177,7 +177,7 @@ impl AssembledMember {
                 .map(|ttl| SimpleTokens::new(ttl, Arc::clone(options.memory.client_limits()))),
             backend,
             pending_proposals: PendingProposals::new(),
-            admission: Admission::new(options.limits.proposals),
+            admission: Admission::new(options.limits.proposals, Arc::clone(&options.memory)),
             consensus: raft_lock,
             log,
             apply,
@@ -293,7 +293,11 @@ fn new_lease_timers(options: &RuntimeOptions, clock: &Arc<dyn Clock>) -> LeaseTi
 /// Returns the batch size that triggers a commit. It is well below the limit on buffered rows, so
 /// a commit starts long before the applier would have to wait for one.
 fn batch_limit(options: &RuntimeOptions) -> BatchLimit {
-    BatchLimit { ops: options.backend_batch_ops, bytes: options.limits.overlay / 4 }
+    BatchLimit {
+        ops: options.backend_batch_ops,
+        overlay_bytes: options.limits.overlay,
+        memory: Arc::clone(&options.memory),
+    }
 }
 
 fn new_committer(shared: &Arc<Shared>) -> Committer {

@@ -20,6 +20,7 @@
 mod apply_progress;
 pub(crate) mod command;
 pub(crate) mod events;
+mod full_memory;
 mod leadership_log;
 mod log_writes;
 mod peers;
@@ -40,6 +41,7 @@ use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_types::{Index, MemberId};
 
 use crate::hooks::{SafetyStep, Tunable};
+use crate::options::queue_allowance;
 use crate::peers::auth_barrier::AuthBarrier;
 use crate::peers::transport::DbCopy;
 use crate::request::RequestError;
@@ -90,6 +92,8 @@ pub(crate) struct Consensus {
     only_member_since: Option<Index>,
     /// Whether Raft was last skipped because the log thread's queue was full.
     was_log_queue_full: bool,
+    /// Whether the state was too large to grow further at the last tick.
+    is_memory_full: bool,
     is_stopping: bool,
 }
 
@@ -116,6 +120,7 @@ impl Consensus {
             outgoing_snapshots: BTreeMap::new(),
             only_member_since: None,
             was_log_queue_full: false,
+            is_memory_full: false,
             is_stopping: false,
             shared,
         }
@@ -402,11 +407,14 @@ impl Consensus {
 
     fn tick(&mut self, now: Duration) {
         self.count_late_heartbeats(now);
+        self.feed(RaftInput::QueueAllowance(queue_allowance(&self.shared.options.memory)));
         self.feed(RaftInput::DiskFull(self.shared.space.is_full()));
         self.feed(RaftInput::Tick);
         self.shared
             .status
             .set_quorum_depends_on_full_disk(self.raft_node.quorum_depends_on_full_disk());
+        self.check_memory();
+        self.update_memory_alarm();
         self.shared.log.retain_entries_from(self.raft_node.oldest_entry_for_followers());
 
         self.reads.drop_cancelled();
@@ -440,7 +448,8 @@ impl Consensus {
     }
 
     /// Returns whether Raft must pause because the log thread's queue is full. The applier needs no
-    /// such check: unapplied entries count towards Raft's own backlog limit.
+    /// such check: unapplied entries count towards Raft's own backlog limit. That includes the
+    /// queued entries, so this limit need not shrink when memory is short.
     fn is_log_queue_full(&self) -> bool {
         self.shared.log.is_full(2 * self.shared.options.limits.backlog)
     }

@@ -22,8 +22,10 @@ use mainstay_mvcc::{KvHash, MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{Index, MemberId, Term, Version};
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
+use crate::admission::ProposalPermit;
+use crate::apply::view_slot::ViewSummary;
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::delays::RecentDelays;
 use crate::replies::mailbox;
@@ -75,7 +77,7 @@ struct QueuedProposal {
     id: u64,
     reply_receiver: oneshot::Receiver<ProposalResult>,
     /// Capacity in the proposal window, released when the caller gets its response or gives up.
-    _permit: OwnedSemaphorePermit,
+    _permit: ProposalPermit,
 }
 
 /// A proposal that was just encoded.
@@ -115,8 +117,35 @@ impl MemberHandle {
 
     /// Returns the newest published view of the key space. Views are published before replies are
     /// sent, so the view contains everything acknowledged before the call.
-    pub fn view(&self) -> Arc<View> {
-        self.shared.published.owned_view()
+    ///
+    /// # Errors
+    /// Returns `IndexUnloaded` while a snapshot is installed; see [`Self::wait_for_view`].
+    pub fn view(&self) -> Result<Arc<View>, MvccError> {
+        self.shared.published.view().try_load()
+    }
+
+    /// Waits for the installation of a snapshot to finish, if one is in progress.
+    pub async fn wait_for_view(&self) {
+        let view = self.shared.published.view();
+        if view.is_withdrawn() {
+            // Boxed so that this rare path does not enlarge the future of every read.
+            Box::pin(view.wait()).await;
+        }
+    }
+
+    /// Returns whether a snapshot needs the memory of the views that readers still hold.
+    pub fn must_release_old_views(&self) -> bool {
+        self.shared.must_release_old_views()
+    }
+
+    /// Returns the revisions and sizes of the newest view.
+    pub fn view_summary(&self) -> ViewSummary {
+        self.shared.published.view().summary()
+    }
+
+    /// Returns the revision of the newest view.
+    pub fn revision(&self) -> i64 {
+        self.shared.published.revision()
     }
 
     /// Returns the current term, leader, commit index and applied index.
@@ -308,7 +337,7 @@ impl MemberHandle {
     fn is_compaction_in_progress(&self, revision: i64) -> bool {
         let finished_revision =
             self.shared.backend.meta().ok().and_then(|meta| meta.finished_compaction);
-        self.view().compact_revision() >= revision
+        self.view_summary().compact_revision >= revision
             && finished_revision.is_none_or(|finished_revision| finished_revision < revision)
     }
 
@@ -355,11 +384,11 @@ impl MemberHandle {
         &self,
         id: u64,
         data: Bytes,
-        permit: OwnedSemaphorePermit,
+        permit: ProposalPermit,
     ) -> Result<QueuedProposal, RequestError> {
         // The queue needs its own limit, because it can outgrow the proposal window: callers that
         // give up while Raft is stalled release their permits, but their proposals stay queued.
-        if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
+        if self.shared.consensus.proposal_bytes() > self.shared.admission.queued_bytes_max() {
             self.options().memory.client_limits().record_refusal(Limit::Memory, "");
             self.shared.stats.proposals_failed.inc();
             return Err(RequestError::TooManyRequests);
@@ -406,7 +435,7 @@ impl MemberHandle {
     pub fn hash_kv(&self, revision: i64) -> Result<KvHash, MvccError> {
         match self.shared.hashes.get(revision) {
             Some(hash) => Ok(hash),
-            None => self.view().hash_kv(revision),
+            None => self.view()?.hash_kv(revision),
         }
     }
 
@@ -510,8 +539,7 @@ impl MemberHandle {
             tracing::warn!("defragmenting without the newest entries: a compaction may be missing");
         }
 
-        // Do not hold the view across the await: it would pin the pages that should be freed.
-        let compact_revision = self.view().compact_revision();
+        let compact_revision = self.view_summary().compact_revision;
         self.shared.committer.defragment(compact_revision).await
     }
 

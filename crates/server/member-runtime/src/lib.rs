@@ -61,6 +61,7 @@ use threads::queue::{Receiver, RecvError, Sender};
 use threads::read_pool::ReadPool;
 use threads::watchdog::{QUEUED_REPORTS_MAX, SAMPLE_INTERVAL, Watchdog, WatchdogReport};
 
+pub use apply::view_slot::ViewSummary;
 pub use archive::ArchiveLink;
 pub use delays::RecentDelays;
 pub use handle::{MemberHandle, PublishedRaftStatus};

@@ -121,7 +121,7 @@ pub struct RuntimeOptions {
     pub initial_cluster: Vec<Member>,
     /// `--unsafe-no-fsync`.
     pub no_fsync: bool,
-    /// Memory limits of the internal queues; see [`ByteLimits::for_memory`].
+    /// The limits of the internal queues while memory is free.
     pub limits: ByteLimits,
     /// The member's memory budget, and through it the limits on its clients.
     pub memory: Arc<MemoryBudget>,
@@ -144,20 +144,14 @@ pub struct ByteLimits {
 }
 
 impl ByteLimits {
-    /// Returns the limits for a member that may use `memory_bytes` of memory.
-    pub fn for_memory(memory_bytes: u64) -> ByteLimits {
-        let full_scale_bytes = limits::MEMORY_FOR_FULL_LIMITS_BYTES;
-        let scale_down = |limit: u64| {
-            (limit * memory_bytes.min(full_scale_bytes) / full_scale_bytes)
-                .max(limits::SHRUNK_LIMIT_BYTES_MIN)
-        };
-
+    /// Returns the limits of the write path, each lowered to the [`queue_allowance`].
+    pub(crate) fn fit_into(self, memory: &MemoryBudget) -> ByteLimits {
+        let allowance = queue_allowance(memory);
         ByteLimits {
-            proposals: scale_down(limits::PROPOSAL_WINDOW_BYTES),
-            backlog: scale_down(limits::RAFT_BACKLOG_BYTES_MAX),
-            catchup: scale_down(limits::CATCHUP_BYTES_MAX),
-            overlay: scale_down(limits::OVERLAY_BYTES_MAX),
-            snapshot: scale_down(limits::SNAPSHOT_BYTES),
+            proposals: self.proposals.min(allowance),
+            backlog: self.backlog.min(allowance),
+            overlay: self.overlay.min(allowance),
+            ..self
         }
     }
 
@@ -172,8 +166,20 @@ impl ByteLimits {
 
 impl Default for ByteLimits {
     fn default() -> ByteLimits {
-        ByteLimits::for_memory(u64::MAX)
+        ByteLimits {
+            proposals: limits::PROPOSAL_WINDOW_BYTES,
+            backlog: limits::RAFT_BACKLOG_BYTES_MAX,
+            catchup: limits::CATCHUP_BYTES_MAX,
+            overlay: limits::OVERLAY_BYTES_MAX,
+            snapshot: limits::SNAPSHOT_BYTES,
+        }
     }
+}
+
+/// Returns the size in bytes up to which a queue may grow now: half of the free memory. A growing
+/// queue lowers its own allowance, so all queues together never use up that memory.
+pub(crate) fn queue_allowance(memory: &MemoryBudget) -> u64 {
+    (memory.free_bytes() as u64 / 2).max(limits::SHRUNK_LIMIT_BYTES_MIN)
 }
 
 /// How to create a member whose data directory has no WAL. Derived from the flags, and from the

@@ -179,6 +179,13 @@ impl Shared {
         });
     }
 
+    /// Returns whether a snapshot is being installed, and free memory would not hold another key
+    /// index of the old one's size.
+    pub(crate) fn must_release_old_views(&self) -> bool {
+        let view = self.published.view();
+        view.is_withdrawn() && self.options.memory.free_bytes() < view.summary().index_bytes
+    }
+
     pub(crate) fn disk_state(&self) -> DiskState {
         if !self.space.is_full() {
             return DiskState::HasFreeSpace;

@@ -16,9 +16,9 @@ impl From<MvccError> for ApplyError {
         match error {
             MvccError::Compacted => ApplyError::Compacted,
             MvccError::FutureRevision => ApplyError::FutureRevision,
-            storage_error @ (MvccError::Backend(_) | MvccError::Row { .. }) => {
-                ApplyError::Storage(storage_error.to_string())
-            }
+            storage_error @ (MvccError::IndexUnloaded
+            | MvccError::Backend(_)
+            | MvccError::Row { .. }) => ApplyError::Storage(storage_error.to_string()),
         }
     }
 }

@@ -124,12 +124,19 @@ impl StateMachine {
         Ok(StateMachine::from_loaded_state(options, state))
     }
 
+    /// Frees the key index. The next call must be to [`StateMachine::install_snapshot`].
+    pub fn unload_index(&mut self) {
+        self.store.unload_index();
+    }
+
     /// Replaces the database file with a snapshot received from the leader and reloads all state.
-    /// Existing clones of the backend also switch to the new file.
+    /// Existing clones of the backend also switch to the new file. The old key index is freed
+    /// first, unless a view still refers to it.
     ///
     /// # Errors
     /// Fails for the same reasons as [`StateMachine::open`]. After an error the member must stop.
     pub fn install_snapshot(&mut self, snapshot_path: &Path) -> Result<(), StateLoadError> {
+        self.unload_index();
         let backend = self.backend.clone();
         let mut loader = StoreLoader::default();
         backend.replace_db(snapshot_path, &mut |revision, is_tombstone, value| {

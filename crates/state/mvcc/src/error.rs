@@ -11,6 +11,9 @@ pub enum MvccError {
     /// The requested revision is above the current one.
     #[error("mvcc: required revision is a future revision")]
     FutureRevision,
+    /// There is no view, because the key index was unloaded to make room for that of a snapshot.
+    #[error("mainstay: this member is installing a snapshot: retry, or use another member")]
+    IndexUnloaded,
     /// The disk failed, or the database is damaged.
     #[error(transparent)]
     Backend(#[from] BackendError),

@@ -25,6 +25,11 @@ pub(crate) use walk::WalkStep;
 
 /// Maximum number of children of a branch.
 const FANOUT: usize = 48;
+/// Memory used by a change in the history of a key, in bytes.
+pub(crate) const CHANGE_BYTES: usize = 64;
+/// Number of changes after which a compaction step takes no further key. The step copies the
+/// changes that it keeps, while views still hold the originals.
+const COMPACTION_STEP_CHANGES: usize = 1 << 15;
 
 #[derive(Clone, Debug)]
 pub(crate) enum IndexNode {
@@ -111,12 +116,11 @@ impl IndexNode {
         }
     }
 
+    /// Returns the memory used by the keys of a leaf, or 0 for a branch.
     fn key_bytes(&self) -> usize {
         match self {
             IndexNode::Leaf(leaf) => leaf.keys().memory_bytes(),
-            IndexNode::Branch(branch) => {
-                branch.children.iter().map(|child| child.node.key_bytes()).sum()
-            }
+            IndexNode::Branch(_) => 0,
         }
     }
 
@@ -189,6 +193,8 @@ pub struct KeyIndex {
     root: Arc<IndexNode>,
     sizes: KeySizes,
     change_count: u64,
+    /// Memory used by the keys of all leaves.
+    key_bytes: usize,
 }
 
 impl Default for KeyIndex {
@@ -197,6 +203,7 @@ impl Default for KeyIndex {
             root: Arc::new(IndexNode::Leaf(Leaf::default())),
             sizes: KeySizes::default(),
             change_count: 0,
+            key_bytes: 0,
         }
     }
 }
@@ -251,7 +258,7 @@ impl KeyIndex {
     }
 
     fn edit(&mut self, key: &[u8], edit: KeyEdit) -> EditResult {
-        let (result, split) = edit_subtree(&mut self.root, key, edit);
+        let (result, split) = edit_subtree(&mut self.root, key, edit, &mut self.key_bytes);
         result.update_subtree_sizes(&mut self.sizes);
         self.change_count += 1;
 
@@ -331,10 +338,10 @@ impl KeyIndex {
         self.change_count
     }
 
-    /// Returns the approximate memory used by the index. Visits every leaf.
+    /// Returns the approximate memory used by the index.
     pub fn memory_bytes(&self) -> usize {
-        const CHANGE_BYTES: usize = 64;
-        self.root.key_bytes() + self.change_count as usize * CHANGE_BYTES
+        // The allocator rounds the size of each buffer up by at most a quarter.
+        self.key_bytes + self.key_bytes / 4 + self.change_count as usize * CHANGE_BYTES
     }
 
     /// Returns the total size of the keys and values of all revisions.
@@ -359,10 +366,12 @@ impl KeyIndex {
     ) -> Option<Vec<u8>> {
         let mut keys_to_compact = Vec::new();
         let mut examined_keys = 0;
+        let mut change_count = 0;
         let mut next_key = None;
         self.walk_items(start_key, &mut |key, item| {
             if examined_keys == limits.examined_keys_max
                 || keys_to_compact.len() == limits.compacted_keys_max
+                || change_count >= COMPACTION_STEP_CHANGES
             {
                 next_key = Some(key.to_vec());
                 return WalkStep::Stop;
@@ -370,6 +379,7 @@ impl KeyIndex {
             examined_keys += 1;
             if item.has_history() {
                 keys_to_compact.push(key.to_vec());
+                change_count += item.changes().take(COMPACTION_STEP_CHANGES).count();
             }
             WalkStep::Continue
         });
@@ -379,8 +389,13 @@ impl KeyIndex {
                 self.change_count -= 1;
                 on_remove(change.revision(), !change.is_live());
             };
-            self.sizes.stored_bytes -=
-                compact_subtree(&mut self.root, &key, revision, &mut report_removal);
+            self.sizes.stored_bytes -= compact_subtree(
+                &mut self.root,
+                &key,
+                revision,
+                &mut self.key_bytes,
+                &mut report_removal,
+            );
         }
 
         // A branch without children is replaced by an empty leaf.
@@ -394,12 +409,14 @@ impl KeyIndex {
 }
 
 /// Edits a key in the subtree of `node`. If that splits the node, also returns the separator key
-/// and the new right sibling.
+/// and the new right sibling. Updates `key_bytes`, the total of all leaves.
 fn edit_subtree(
     node: &mut Arc<IndexNode>,
     key: &[u8],
     edit: KeyEdit,
+    key_bytes: &mut usize,
 ) -> (EditResult, Option<NodeSplit>) {
+    *key_bytes -= node.key_bytes();
     match Arc::make_mut(node) {
         IndexNode::Leaf(leaf) => {
             let (result, sibling) = leaf.edit(key, edit);
@@ -407,12 +424,14 @@ fn edit_subtree(
                 separator: leaf.separator(&sibling),
                 right_node: IndexNode::Leaf(sibling),
             });
+            *key_bytes += leaf.keys().memory_bytes();
+            *key_bytes += split.as_ref().map_or(0, |split| split.right_node.key_bytes());
             (result, split)
         }
         IndexNode::Branch(branch) => {
             let child_index = branch.child_index(key);
             let child = &mut branch.children[child_index];
-            let (result, split) = edit_subtree(&mut child.node, key, edit);
+            let (result, split) = edit_subtree(&mut child.node, key, edit, key_bytes);
             result.update_subtree_sizes(&mut child.sizes);
             if result.changes_existence {
                 child.existence_changed_at =
@@ -462,14 +481,25 @@ fn compact_subtree(
     node: &mut Arc<IndexNode>,
     key: &[u8],
     revision: i64,
+    key_bytes: &mut usize,
     on_remove: &mut impl FnMut(KeyChange),
 ) -> u64 {
+    *key_bytes -= node.key_bytes();
     match Arc::make_mut(node) {
-        IndexNode::Leaf(leaf) => leaf.compact(key, revision, on_remove),
+        IndexNode::Leaf(leaf) => {
+            let removed_bytes = leaf.compact(key, revision, on_remove);
+            *key_bytes += leaf.keys().memory_bytes();
+            removed_bytes
+        }
         IndexNode::Branch(branch) => {
             let child_index = branch.child_index(key);
-            let removed_bytes =
-                compact_subtree(&mut branch.children[child_index].node, key, revision, on_remove);
+            let removed_bytes = compact_subtree(
+                &mut branch.children[child_index].node,
+                key,
+                revision,
+                key_bytes,
+                on_remove,
+            );
             branch.children[child_index].sizes.stored_bytes -= removed_bytes;
 
             let is_empty = match &*branch.children[child_index].node {
@@ -477,9 +507,10 @@ fn compact_subtree(
                 IndexNode::Branch(child_branch) => child_branch.children.is_empty(),
             };
             if is_empty {
+                *key_bytes -= branch.children[child_index].node.key_bytes();
                 branch.remove_child(child_index);
             } else {
-                merge_leaves(branch, child_index);
+                merge_leaves(branch, child_index, key_bytes);
             }
             removed_bytes
         }
@@ -487,7 +518,7 @@ fn compact_subtree(
 }
 
 /// Merges a leaf with its right sibling if both fit into half a leaf.
-fn merge_leaves(branch: &mut Branch, child_index: usize) {
+fn merge_leaves(branch: &mut Branch, child_index: usize, key_bytes: &mut usize) {
     let Some([left_child, right_child]) = branch.children.get(child_index..child_index + 2) else {
         return;
     };
@@ -499,6 +530,8 @@ fn merge_leaves(branch: &mut Branch, child_index: usize) {
 
     let mut merged_leaf = left_leaf.clone();
     merged_leaf.extend(right_leaf);
+    *key_bytes += merged_leaf.keys().memory_bytes();
+    *key_bytes -= left_leaf.keys().memory_bytes() + right_leaf.keys().memory_bytes();
     branch.children[child_index] = ChildNode::new(Arc::new(IndexNode::Leaf(merged_leaf)));
     branch.remove_child(child_index + 1);
 }

@@ -37,9 +37,7 @@ impl KeyIndex {
             prev_key.truncate(prefix_len);
             prev_key.extend_from_slice(&key[prefix_len..]);
 
-            // The changes are listed newest first, so popping encodes them oldest first.
-            changes.extend(item.changes());
-            while let Some(change) = changes.pop() {
+            result = item.visit_oldest_first(&mut changes, |change| {
                 encode_varint(prefix_len as u64, &mut block);
                 encode_varint((key.len() - prefix_len) as u64, &mut block);
                 block.extend_from_slice(&key[prefix_len..]);
@@ -47,14 +45,12 @@ impl KeyIndex {
                 prefix_len = key.len();
 
                 if block.len() >= block_bytes {
-                    result = write(&block);
+                    write(&block)?;
                     block.clear();
                 }
-                if result.is_err() {
-                    return WalkStep::Stop;
-                }
-            }
-            WalkStep::Continue
+                Ok(())
+            });
+            if result.is_ok() { WalkStep::Continue } else { WalkStep::Stop }
         });
 
         result?;

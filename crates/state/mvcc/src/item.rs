@@ -249,13 +249,42 @@ impl IndexItem {
     }
 
     /// Iterates over the key's changes from newest to oldest.
-    pub(crate) fn changes(&self) -> impl Iterator<Item = KeyChange> + '_ {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = KeyChange> + Clone + '_ {
         let mut next_node = self.older.as_deref();
         std::iter::once(self.newest).chain(std::iter::from_fn(move || {
             let node = next_node?;
             next_node = node.next.as_deref();
             Some(node.change)
         }))
+    }
+
+    /// Calls `visit` for the key's changes from oldest to newest, until it fails. A long history
+    /// is reversed one section at a time in `buffer`, because it can be most of the index.
+    pub(crate) fn visit_oldest_first<E>(
+        &self,
+        buffer: &mut Vec<KeyChange>,
+        mut visit: impl FnMut(KeyChange) -> Result<(), E>,
+    ) -> Result<(), E> {
+        const SECTION_LEN: usize = 4096;
+        let mut newer_sections = Vec::new();
+        let mut changes = self.changes();
+        loop {
+            let section_start = changes.clone();
+            buffer.clear();
+            buffer.extend(changes.by_ref().take(SECTION_LEN));
+            if buffer.len() < SECTION_LEN {
+                break;
+            }
+            newer_sections.push(section_start);
+        }
+
+        loop {
+            while let Some(change) = buffer.pop() {
+                visit(change)?;
+            }
+            let Some(section_start) = newer_sections.pop() else { return Ok(()) };
+            buffer.extend(section_start.take(SECTION_LEN));
+        }
     }
 
     /// Removes the changes that a compaction at `revision` makes obsolete (disk.md 5.2), and
@@ -388,6 +417,23 @@ mod tests {
             assert_eq!(item.revision_in_hash(6), Some(Revision::new(5, 21)));
             assert_eq!(item.revision_in_hash(7), Some(Revision::new(7, 0)));
         }
+    }
+
+    #[test]
+    fn long_key_history_is_reversed_in_small_buffer() {
+        let mut item = IndexItem::new(put_change(1, 1, 1));
+        for revision in 2..30_000 {
+            item.push(put_change(revision, 1, revision));
+        }
+
+        let mut buffer = Vec::new();
+        let mut revisions = Vec::new();
+        let Ok(()) = item.visit_oldest_first::<std::convert::Infallible>(&mut buffer, |change| {
+            revisions.push(change.main);
+            Ok(())
+        });
+        assert!(revisions.into_iter().eq(1..30_000));
+        assert!(buffer.capacity() < 10_000);
     }
 
     #[test]

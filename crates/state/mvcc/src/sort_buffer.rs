@@ -4,10 +4,15 @@
 use crate::index::KeyIndex;
 use crate::item::KeyChange;
 
-/// Maximum number of rows sorted in one batch.
-const ROWS_MAX: usize = 1 << 19;
-/// Maximum number of key bytes sorted in one batch, not counting the last key.
-const BYTES_MAX: usize = 32 << 20;
+/// A batch takes 1/16 of the memory of the index so far, so that any index that a member can hold
+/// can also be loaded.
+const INDEX_BYTES_DIVISOR: usize = 16;
+/// Minimum size of a batch, in bytes.
+const BYTES_MIN: usize = 4 << 20;
+/// Maximum size of a batch, in bytes.
+const BYTES_MAX: usize = 64 << 20;
+/// Memory for a row and its sort key, excluding the key itself.
+const ROW_BYTES: usize = size_of::<BufferedRow>() + size_of::<(u64, u32)>();
 /// Number of key bytes compared per sorting pass. They are packed into a 64-bit word, whose eighth
 /// byte holds their count.
 const KEY_BYTES_PER_WORD: usize = 7;
@@ -31,7 +36,8 @@ impl SortBuffer {
     pub(crate) fn push(&mut self, key: &[u8], change: KeyChange, index: &mut KeyIndex) {
         self.key_bytes.extend_from_slice(key);
         self.rows.push(BufferedRow { key_end: self.key_bytes.len(), change });
-        if self.rows.len() >= ROWS_MAX || self.key_bytes.len() >= BYTES_MAX {
+        let batch_bytes = (index.memory_bytes() / INDEX_BYTES_DIVISOR).clamp(BYTES_MIN, BYTES_MAX);
+        if self.rows.len() * ROW_BYTES + self.key_bytes.len() >= batch_bytes {
             self.flush(index);
         }
     }
@@ -56,7 +62,7 @@ impl SortBuffer {
     /// Each pass sorts by seven key bytes, which are stored next to the row index. Runs of rows
     /// that tie are then sorted by the following seven bytes.
     fn sorted_indices(&self) -> impl Iterator<Item = u32> + use<> {
-        let count = u32::try_from(self.rows.len()).expect("bounded by ROWS_MAX");
+        let count = u32::try_from(self.rows.len()).expect("bounded by BYTES_MAX");
         let mut entries: Vec<(u64, u32)> = (0..count).map(|row_index| (0, row_index)).collect();
         let mut unsorted_runs = vec![(0..entries.len(), 0)];
 

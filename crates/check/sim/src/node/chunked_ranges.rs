@@ -50,7 +50,7 @@ impl RunningNode {
     }
 
     fn start_chunked_range(&self, ctx: &mut SimContext) -> Option<ChunkedRangeRead> {
-        let view = self.handle().view();
+        let view = self.handle().view().ok()?;
         let oldest_revision = view.compact_revision().max(1);
         let past_revision =
             oldest_revision + ctx.rng.below((view.revision() - oldest_revision + 1) as u64) as i64;
@@ -77,7 +77,7 @@ impl RunningNode {
     ) -> Result<Option<ChunkedRangeRead>, MvccError> {
         // Sometimes keep the old view, as happens when a chunk has to wait for the read pool.
         if !ctx.rng.one_in(3) {
-            let has_switched_view = list.chunks.switch_view(self.handle().view());
+            let has_switched_view = list.chunks.switch_view(self.handle().view()?);
             if !has_switched_view {
                 ctx.stats.increment("pieces read behind a compaction");
                 if ctx.has_bug(Bug::ListMixesRevisions) {
@@ -113,7 +113,7 @@ impl RunningNode {
         }
         request.limit = list.chunks.remaining_keys() as i64;
 
-        (_, list.chunks) = RangeChunks::plan(self.handle().view(), &request)?;
+        (_, list.chunks) = RangeChunks::plan(self.handle().view()?, &request)?;
         Ok(())
     }
 }

@@ -67,7 +67,7 @@ impl RunningNode {
     fn request_defrag(&self, ctx: &mut SimContext) -> Result<PendingDefrag, ExitReason> {
         let handle = self.handle().clone();
         let old_view = if !self.may_be_damaged && ctx.rng.one_in(2) {
-            let view = handle.view();
+            let view = handle.view().map_err(ExitReason::disk)?;
             let hash = view.hash_kv(0).map_err(ExitReason::disk)?;
             Some((view, hash))
         } else {

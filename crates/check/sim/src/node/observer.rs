@@ -117,7 +117,7 @@ impl RuntimeObserver {
             && handle.auth().revision() >= auth_revision
         {
             let id = handle.identity().member;
-            let view_revision = handle.view().revision();
+            let view_revision = handle.revision();
             assert!(
                 view_revision >= key_revision,
                 "{id} serves revision {view_revision} with the auth state of revision {key_revision}"

@@ -364,7 +364,7 @@ async fn read_range(
     if !serializable {
         handle.read_barrier().await?;
     }
-    match handle.view().range(&request) {
+    match handle.view().and_then(|view| view.range(&request)) {
         Ok(reply) => Ok(ClientReply::Range(Ok(reply))),
         Err(MvccError::Compacted) => Ok(ClientReply::Range(Err(ReadError::Compacted))),
         Err(MvccError::FutureRevision) => Ok(ClientReply::Range(Err(ReadError::FutureRevision))),

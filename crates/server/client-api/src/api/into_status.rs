@@ -116,7 +116,9 @@ impl IntoStatus for ApplyError {
             ApplyError::LeaseExists => errors::LEASE_EXIST,
             ApplyError::LeaseTtlTooLarge => errors::LEASE_TTL_TOO_LARGE,
             ApplyError::NoSpace => errors::NO_SPACE,
-            ApplyError::DiskFull => return Status::new(Code::ResourceExhausted, self.to_string()),
+            ApplyError::DiskFull | ApplyError::MemoryFull => {
+                return Status::new(Code::ResourceExhausted, self.to_string());
+            }
             ApplyError::Corrupt => errors::CORRUPT,
             ApplyError::Membership(error) => return error.into_status(),
             ApplyError::Auth(error) => return error.into_status(),
@@ -131,6 +133,7 @@ impl IntoStatus for MvccError {
         match self {
             MvccError::Compacted => errors::COMPACTED.status(),
             MvccError::FutureRevision => errors::FUTURE_REV.status(),
+            MvccError::IndexUnloaded => Status::new(Code::Unavailable, self.to_string()),
             MvccError::Row { .. }
             | MvccError::Backend(BackendError::Bolt(bolt::Error::Damaged { .. })) => Status::new(
                 Code::DataLoss,

@@ -13,7 +13,6 @@ use super::response::{
     CONTENT_TYPE_OPTIONS_HEADER, TEXT_CONTENT_TYPE, ok_response, plain_text_error,
     reject_unless_get,
 };
-use crate::authz::Authorized;
 use crate::grpc::ResponseBody;
 use crate::local_member::{DISK_FULL_MESSAGE, LocalMember};
 use crate::metrics::health::{PROBE_ENDPOINTS, ProbeCheck};
@@ -208,7 +207,7 @@ async fn read_one_key(member: &LocalMember, is_serializable: bool) -> Result<(),
             serializable: is_serializable,
             ..RangeRequest::default()
         };
-        member.range(&Authorized::from_member(request)).map(drop)
+        member.probe_range(&request)
     };
 
     let timeout = member.request_timeout();

@@ -213,7 +213,6 @@ fn report_prefix_quotas(
         return;
     }
 
-    let key_index = member.key_index(&Authorized::from_member(pb::StatusRequest {}));
     let to_sample = |prefix: &str, bytes: u64| {
         MetricSample::Value(vec![("prefix", prefix.to_owned())], bytes as f64)
     };
@@ -225,6 +224,9 @@ fn report_prefix_quotas(
         limit_samples,
     );
 
+    let Ok(key_index) = member.key_index(&Authorized::from_member(pb::StatusRequest {})) else {
+        return;
+    };
     let usage_samples = quotas
         .iter()
         .map(|quota| {

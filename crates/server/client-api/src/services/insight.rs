@@ -52,7 +52,8 @@ impl Services {
             Rpc::History => {
                 let request =
                     self.decode_and_authorize::<pb::HistoryRequest>(caller, request).await?;
-                let key_index = self.member().key_index(&request);
+                self.member().wait_for_view().await;
+                let key_index = self.member().key_index(&request)?;
                 let compact_revision = self.member().sizes().compact_revision;
                 self.member().recheck(&request)?;
                 encode(
@@ -117,10 +118,13 @@ impl Services {
     {
         let request = self.decode_and_authorize::<T>(caller, request).await?;
         let member = self.member().clone();
+        member.wait_for_view().await;
 
         // Fetch the index inside the job, so that a queued call does not pin an old one in memory.
-        let scan_index =
-            move || catch_panic(|| (build_report(&member.key_index(&request), &request), request));
+        let scan_index = move || {
+            let key_index = member.key_index(&request)?;
+            catch_panic(|| (build_report(&key_index, &request), request))
+        };
         let (response, request) = self.run_report_in_background(scan_index).await??;
         self.member().recheck(&request)?;
         Ok(response)

@@ -21,27 +21,30 @@ impl Services {
         authorized: &Authorized<T>,
         puts_matching_key: impl Fn(KeyPredicate<'_>) -> bool,
     ) -> Result<(), Status> {
-        let find_exceeded_quota = || {
+        let find_exceeded_quota = || -> Result<_, Status> {
             let quotas = self.0.insight.settings.prefix_quotas();
-            let mut affected_quotas = quotas
+            let affected_quotas = quotas
                 .iter()
                 .filter(|quota| puts_matching_key(&|key| key.starts_with(quota.prefix.as_bytes())));
-            let exceeded_quota = affected_quotas.find(|quota| {
-                let key_index = self.member().key_index(authorized);
+            for quota in affected_quotas {
+                let key_index = self.member().key_index(authorized)?;
                 let prefix = quota.prefix.as_bytes();
-                puts_matching_key(&|key| key.starts_with(prefix) && key_index.get(key).is_none())
+                if puts_matching_key(&|key| key.starts_with(prefix) && key_index.get(key).is_none())
                     && live_bytes(&key_index, prefix) >= quota.bytes
-            });
-            exceeded_quota.map(|quota| (quota.prefix.escape_debug().to_string(), quota.bytes))
+                {
+                    return Ok(Some((quota.prefix.escape_debug().to_string(), quota.bytes)));
+                }
+            }
+            Ok(None)
         };
-        if find_exceeded_quota().is_none() {
+        if matches!(find_exceeded_quota(), Ok(None)) {
             return Ok(());
         }
 
         // Catch up before rejecting the write. A lagging member may not have the key yet, or may
         // not have applied the deletions that freed up space.
         Box::pin(self.member().read_barrier()).await?;
-        let Some((prefix, quota_bytes)) = find_exceeded_quota() else { return Ok(()) };
+        let Some((prefix, quota_bytes)) = find_exceeded_quota()? else { return Ok(()) };
 
         // Log with exponential backoff: on the 1st, 2nd, 4th, 8th rejection, and so on.
         let rejection_count = self.registry().prefix_quota_refusals.inc() + 1;

@@ -186,7 +186,7 @@ impl ChunkReader {
         // waited for the client at least once.
         let mut has_waited = false;
         loop {
-            if member.move_to_newest_view(&mut self.encoder) {
+            if member.move_to_newest_view(&mut self.encoder)? {
                 self.view_refresh_time = Instant::now();
             }
 

@@ -272,6 +272,6 @@ fn json_write_whose_response_cannot_fit_reports_that_it_was_executed() {
         let response = send_http1(socket, &request).await;
         assert_eq!(response.status, 429);
         assert!(response.body.contains("the request was executed"), "{response:?}");
-        assert!(fixture.member.handle.view().is_empty());
+        assert!(fixture.member.handle.view().unwrap().is_empty());
     });
 }

@@ -141,7 +141,7 @@ fn puts_and_lease_grants_are_rejected_only_if_cluster_depends_on_full_disk() {
         // that, but the put is executed, and no alarm stops the other members.
         assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, errors::NO_SPACE);
         server.catch_up().await;
-        assert_eq!(server.handle.view().revision(), 2);
+        assert_eq!(server.handle.revision(), 2);
         assert_eq!(server.local.alarms(), []);
 
         other_follower.fill_disk(DiskState::FullAndNeeded).await;

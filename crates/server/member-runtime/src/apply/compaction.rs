@@ -105,6 +105,8 @@ impl Applier {
             return;
         };
         self.append_compaction_batch(batch, step.is_finished);
+        // The old view pins the compacted rows, and the parts of the index that were replaced.
+        self.shared.published.publish_batch(&self.state_machine);
 
         let elapsed = self.shared.clock.now().saturating_sub(now);
         if let Some(progress) = &mut self.compaction {
@@ -172,8 +174,6 @@ impl Applier {
     fn finish_compaction(&mut self, revision: i64) {
         self.next_compaction_step_at = None;
         self.shared.committer.set_compacting(false);
-        // Publish a new view, because the old one still pins the compacted rows.
-        self.publish_view();
 
         let Some(progress) = self.compaction.take() else { return };
         let elapsed = self.shared.clock.now().saturating_sub(progress.start_time);

@@ -13,7 +13,7 @@
 //! 5. The replies, which the applier sends to the waiting clients.
 //!
 //! A snapshot from the leader follows the same order, except that its view and its auth state
-//! become visible together.
+//! become visible together. While it is loaded, there is [no view](super::view_slot).
 //!
 //! # Invariants
 //!
@@ -27,7 +27,7 @@
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 
 use arc_swap::{ArcSwap, Guard};
 use mainstay_apply::{Alarms, AuthStore, StateMachine};
@@ -38,6 +38,7 @@ use mainstay_types::{ETCD_VERSION, Index, Version};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::view_slot::ViewSlot;
 use crate::watch::RevisionChanges;
 use crate::watch::history::{HistorySource, HistoryView};
 
@@ -45,7 +46,7 @@ use crate::watch::history::{HistorySource, HistoryView};
 ///
 /// A returned [`Guard`] is cheaper than an `Arc`, but is meant to be held briefly.
 pub(crate) struct PublishedState {
-    view: ArcSwap<View>,
+    view: ViewSlot,
     lease_table: ArcSwap<LeaseTable>,
     membership: ArcSwap<Membership>,
     alarms: ArcSwap<Alarms>,
@@ -57,6 +58,7 @@ pub(crate) struct PublishedState {
     /// Held while the auth state and the view of a snapshot are being published.
     snapshot_lock: Mutex<()>,
     applied_index: AtomicU64,
+    required_memory_bytes: AtomicUsize,
     /// Index that a snapshot must reach before an etcd of the lowered cluster version can start on
     /// this directory, or 0.
     downgrade_index: AtomicU64,
@@ -65,7 +67,7 @@ pub(crate) struct PublishedState {
 impl PublishedState {
     pub(crate) fn new(state_machine: &StateMachine, applied_index: Index) -> PublishedState {
         PublishedState {
-            view: ArcSwap::new(state_machine.view()),
+            view: ViewSlot::new(state_machine.view()),
             lease_table: ArcSwap::from_pointee(state_machine.leases().clone()),
             membership: ArcSwap::new(Arc::clone(state_machine.membership())),
             alarms: ArcSwap::new(Arc::clone(state_machine.alarms())),
@@ -74,17 +76,18 @@ impl PublishedState {
             auth_changes: watch::Sender::new(1),
             snapshot_lock: Mutex::default(),
             applied_index: AtomicU64::new(applied_index.0),
+            required_memory_bytes: AtomicUsize::new(state_machine.required_memory_bytes()),
             downgrade_index: AtomicU64::new(0),
         }
     }
 
-    pub(crate) fn view(&self) -> Guard<Arc<View>> {
-        self.view.load()
+    pub(crate) fn view(&self) -> &ViewSlot {
+        &self.view
     }
 
-    /// Returns the view for a read that may take a long time.
-    pub(crate) fn owned_view(&self) -> Arc<View> {
-        self.view.load_full()
+    /// Returns the revision of the newest view.
+    pub(crate) fn revision(&self) -> i64 {
+        self.view.summary().revision
     }
 
     pub(crate) fn lease_table(&self) -> Arc<LeaseTable> {
@@ -106,6 +109,11 @@ impl PublishedState {
     /// Returns the index of the last entry whose results have been published.
     pub(crate) fn applied_index(&self) -> Index {
         Index(self.applied_index.load(Ordering::Acquire))
+    }
+
+    /// Returns the latest [`StateMachine::required_memory_bytes`].
+    pub(crate) fn required_memory_bytes(&self) -> usize {
+        self.required_memory_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns an auth state that is at least as new as any view that the caller has loaded.
@@ -203,7 +211,7 @@ impl PublishedState {
 
     /// Publishes a view. Every view reaches its readers through this method.
     pub(super) fn publish_view(&self, view: Arc<View>) {
-        let old_revision = self.view().revision();
+        let old_revision = self.revision();
         let new_revision = view.revision();
         assert!(
             new_revision >= old_revision,
@@ -212,9 +220,10 @@ impl PublishedState {
         self.view.store(view);
     }
 
-    /// Publishes the view and the lease table after a batch of entries.
+    /// Publishes the view and the lease table after a batch of entries or a compaction step.
     pub(super) fn publish_batch(&self, state_machine: &StateMachine) {
         self.publish_view(state_machine.view());
+        self.required_memory_bytes.store(state_machine.required_memory_bytes(), Ordering::Relaxed);
 
         let leases = state_machine.leases();
         if leases.change_count() != self.lease_table.load().change_count() {
@@ -235,6 +244,7 @@ impl PublishedState {
         self.store_auth(state_machine.auth());
         drop(guard);
 
+        self.required_memory_bytes.store(state_machine.required_memory_bytes(), Ordering::Relaxed);
         self.lease_table.store(Arc::new(state_machine.leases().clone()));
     }
 
@@ -246,7 +256,7 @@ impl PublishedState {
     ) {
         let Some(newest_batch) = batches.last() else { return };
         let event_revision = newest_batch.revision();
-        let view_revision = self.view().revision();
+        let view_revision = self.revision();
         assert!(
             event_revision <= view_revision,
             "no event is newer than the view, but revision {event_revision} exceeds {view_revision}"
@@ -270,14 +280,14 @@ impl PublishedState {
 
 impl HistorySource for PublishedState {
     fn revision(&self) -> i64 {
-        self.view().revision()
+        self.view.summary().revision
     }
 
     fn compact_revision(&self) -> i64 {
-        self.view().compact_revision()
+        self.view.summary().compact_revision
     }
 
     fn load_view(&self) -> Result<Arc<dyn HistoryView>, MvccError> {
-        Ok(self.owned_view())
+        Ok(self.view.blocking_load()?)
     }
 }

@@ -113,15 +113,16 @@ impl RaftLock {
     }
 
     /// Queues a message of size `bytes` without a wake-up, unless the queued messages already
-    /// exceed [`PEER_INBOX_BYTES_MAX`].
+    /// exceed [`PEER_INBOX_BYTES_MAX`], or a `queue_allowance` for each of four peers.
     pub(crate) fn try_send_peer_message(
         &self,
         message: Message,
         bytes: usize,
         db_claim: Option<ReceivedDbClaim>,
+        queue_allowance: usize,
     ) -> Result<(), TrySendError> {
         let queued_bytes = self.peer_message_bytes.add(bytes, Ordering::Relaxed);
-        let result = if queued_bytes > PEER_INBOX_BYTES_MAX {
+        let result = if queued_bytes > PEER_INBOX_BYTES_MAX.min(queue_allowance.saturating_mul(4)) {
             Err(TrySendError::Full)
         } else {
             self.try_send_without_wakeup(Command::Peer { message, bytes, db_claim })

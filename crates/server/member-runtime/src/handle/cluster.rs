@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use super::MemberHandle;
 use crate::consensus::command::Command;
 use crate::consensus::events::MemberEvent;
+use crate::options::queue_allowance;
 use crate::peers::transport::{DbExport, PeerFeatures, Transport};
 use crate::peers::version_fence;
 use crate::replies::pending_proposals::PendingProposalGuard;
@@ -51,9 +52,10 @@ impl MemberHandle {
         let entry_bytes: usize = message.entries.iter().map(|entry| entry.data.len() + 64).sum();
         let snapshot_bytes = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len());
         let bytes = MESSAGE_OVERHEAD_BYTES + entry_bytes + snapshot_bytes + message.context.len();
+        let allowance = queue_allowance(&self.shared.options.memory) as usize;
         self.shared
             .consensus
-            .try_send_peer_message(message, bytes, db_claim)
+            .try_send_peer_message(message, bytes, db_claim, allowance)
             .map_err(to_request_error)
     }
 

@@ -151,7 +151,7 @@ impl BackgroundTasks {
     fn compact_if_due(&mut self, is_leader: bool) {
         let Some(compactor) = &mut self.compactor else { return };
         let now = self.shared.clock.now();
-        let current_revision = self.shared.published.view().revision();
+        let current_revision = self.shared.published.revision();
         let Some(revision) = compactor.run(now, current_revision, is_leader) else { return };
 
         tracing::info!(revision, "starting auto {} compaction", compactor.mode_name());

@@ -99,11 +99,13 @@ impl CorruptionChecker {
     pub(crate) fn run_initial_check(shared: &Shared) -> Result<(), InitialCheckError> {
         let local_id = shared.identity.member;
         tracing::info!("local-member-id" = %local_id, "starting initial corruption check");
-        let local_hash = shared
-            .published
-            .owned_view()
-            .hash_kv(0)
-            .map_err(|error| InitialCheckError::Hash { local_id, error: Box::new(error) })?;
+        let local_hash =
+            shared
+                .published
+                .view()
+                .blocking_load()
+                .and_then(|view| view.hash_kv(0))
+                .map_err(|error| InitialCheckError::Hash { local_id, error: Box::new(error) })?;
 
         let mut mismatched_peers = Vec::new();
         for (peer, report) in fetch_peer_hashes(shared, local_hash.revision) {
@@ -137,7 +139,7 @@ impl CorruptionChecker {
 
     fn run_periodic_check(&self) -> Result<(), PeriodicCheckError> {
         let shared = &self.shared;
-        let compute_hash = || shared.published.owned_view().hash_kv(0);
+        let compute_hash = || shared.published.view().blocking_load()?.hash_kv(0);
         let hash_before = compute_hash()?;
         let reports = fetch_peer_hashes(shared, hash_before.revision);
         self.shared.catch_up()?;

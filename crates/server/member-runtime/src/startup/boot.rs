@@ -472,8 +472,8 @@ impl BootContext<'_> {
         config.catchup_bytes = options.limits.catchup;
         config.proposals_waiting_bytes = 2 * options.limits.proposals;
         config.raft.max_unapplied_bytes = options.limits.backlog;
-        // Send no more than a follower with the same memory limit can hold as unapplied entries,
-        // because it would drop the rest.
+        // Send no more than a follower can hold as unapplied entries, because it would drop
+        // the rest.
         config.raft.max_inflight_bytes =
             options.limits.backlog.max(config.raft.max_size_per_message);
 

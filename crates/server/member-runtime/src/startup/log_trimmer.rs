@@ -16,6 +16,10 @@ use crate::startup::log::read_applied_position;
 /// Protobuf field number of a v2 request's method. No v3 request has this top-level field.
 const V2_METHOD_FIELD: u32 = 2;
 
+/// Applied entries may use 1/16 of the memory limit. Free memory says little at this point, because
+/// the key index is loaded later.
+const MEMORY_DIVISOR: u64 = 16;
+
 /// Drops the data of applied entries, once the entries read so far exceed a budget.
 pub(super) struct LogTrimmer {
     /// The applied index that the database had before the log was opened.
@@ -32,7 +36,8 @@ impl LogTrimmer {
         let (applied_index, _) = read_applied_position(disk, options);
         LogTrimmer {
             applied_index,
-            remaining_bytes: 2 * options.limits.snapshot,
+            remaining_bytes: (2 * options.limits.snapshot)
+                .min(options.memory.limit() as u64 / MEMORY_DIVISOR),
             last_trimmed_index: Index(0),
         }
     }

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_backend::Backend;
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_raft::ConfState;
 use mainstay_types::{Index, MemberId, Term};
 use tokio::sync::oneshot;
 
+use crate::options::queue_allowance;
 use crate::peers::transport::DbExport;
 use crate::request::{RequestError, to_request_error};
 use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
@@ -27,18 +29,22 @@ const CLIENT_COMMANDS_MAX: usize = 512;
 const COMPACTING_OPS_MAX: usize = 1_000;
 
 /// Amount of pending data that triggers a commit before the batch interval expires.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct BatchLimit {
     /// Number of pending operations (`--backend-batch-limit`).
     pub(crate) ops: usize,
-    pub(crate) bytes: u64,
+    /// The limit of the overlay while memory is free.
+    pub(crate) overlay_bytes: u64,
+    pub(crate) memory: Arc<MemoryBudget>,
 }
 
 impl BatchLimit {
-    pub(super) fn is_reached(self, backend: &Backend, flags: &CommitFlags) -> bool {
+    pub(super) fn is_reached(&self, backend: &Backend, flags: &CommitFlags) -> bool {
         let is_compacting = flags.is_compacting.load(Ordering::Acquire);
         let max_ops = if is_compacting { self.ops.min(COMPACTING_OPS_MAX) } else { self.ops };
-        backend.pending_bytes() >= self.bytes || backend.pending_ops() >= max_ops
+        // Commit long before the applier has to wait.
+        let max_bytes = self.overlay_bytes.min(queue_allowance(&self.memory)) / 4;
+        backend.pending_bytes() >= max_bytes || backend.pending_ops() >= max_ops
     }
 }
 

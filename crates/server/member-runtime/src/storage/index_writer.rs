@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mainstay_apply::{IndexCheckpoint, IndexCheckpointError};
 use mainstay_env::OpenMode;
-use mainstay_mvcc::KeyIndex;
+use mainstay_mvcc::{KeyIndex, View};
 
 use crate::apply::handle::CheckpointSlot;
 use crate::hooks::Tunable;
@@ -62,6 +62,8 @@ impl Part for IndexWriter {
     fn turn(&mut self) -> NextTurn {
         let new_checkpoint = self.checkpoint_slot.lock().take();
         let is_checkpoint_pending = match self.pending_checkpoint.take().or(new_checkpoint) {
+            // The checkpoint holds the key index that a snapshot is replacing.
+            Some(_) if self.shared.published.view().is_withdrawn() => false,
             Some(checkpoint) => self.write_checkpoint_if_committed(checkpoint),
             None if self.is_index_checkpoint_due() => {
                 self.shared.apply.take_index_checkpoint(Arc::clone(&self.checkpoint_slot));
@@ -97,7 +99,7 @@ impl IndexWriter {
 
     fn is_index_checkpoint_due(&self) -> bool {
         let shared = &self.shared;
-        let view = shared.published.view();
+        let Ok(view) = shared.published.view().try_load() else { return false };
         let compact_revision = view.compact_revision();
         let lineage = shared.backend.lineage();
 
@@ -124,10 +126,9 @@ impl IndexWriter {
     /// Removes the checkpoint once the database is too small to need one, because it still contains
     /// the names of deleted keys.
     fn remove_checkpoint_if_unneeded(&mut self) {
-        if self.may_have_files
-            && load_cost_in_rows(self.shared.published.view().key_index())
-                < self.min_rows_for_checkpoint()
-        {
+        let is_small =
+            |view: Arc<View>| load_cost_in_rows(view.key_index()) < self.min_rows_for_checkpoint();
+        if self.may_have_files && self.shared.published.view().try_load().is_ok_and(is_small) {
             let path = self.shared.options.index_path();
             let result = self
                 .remove_if_exists(&path.with_extension("tmp"))
@@ -163,7 +164,7 @@ impl IndexWriter {
                 Some(WrittenIndexCheckpoint { rows, compact_revision, lineage })
             }
             Err(error) => {
-                if !self.shared.apply.is_stopping() {
+                if error.kind() != io::ErrorKind::Interrupted {
                     let path = path.display();
                     tracing::warn!(%path, %error, "failed to write a key index checkpoint; the next startup will take longer");
                 }
@@ -184,7 +185,7 @@ impl IndexWriter {
         temp_path: &Path,
         path: &Path,
     ) -> io::Result<u64> {
-        let Shared { disk, options, apply, .. } = &*self.shared;
+        let Shared { disk, options, apply, published, .. } = &*self.shared;
         self.remove_if_exists(temp_path)?;
         let file = disk.open(temp_path, OpenMode::CreateNew)?;
 
@@ -192,7 +193,7 @@ impl IndexWriter {
         let min_free_bytes =
             options.disk_reserve_mib.saturating_mul(FREE_SPACE_RESERVE_FACTOR << 20);
         checkpoint.encode(&mut |block| {
-            if apply.is_stopping() {
+            if apply.is_stopping() || published.view().is_withdrawn() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             if disk.fs_stats(temp_path)?.free < min_free_bytes.saturating_add(block.len() as u64) {

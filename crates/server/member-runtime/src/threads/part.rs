@@ -1,7 +1,9 @@
 //! A member consists of *parts*: state machines that work in bounded steps called *turns*.
 //!
 //! A turn may block on the disk, but never on input, a timer or another part. This lets the
-//! simulator run the same parts on a single thread with a simulated clock.
+//! simulator run the same parts on a single thread with a simulated clock. The exception is a
+//! read that waits for the view of a snapshot, which the applier installs within one turn unless
+//! memory is short.
 
 use std::time::Duration;
 

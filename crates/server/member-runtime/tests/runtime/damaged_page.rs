@@ -81,7 +81,7 @@ fn single_member_fails_reads_of_damaged_page_and_serves_other_keys() {
 
     let mut failed_reads = 0;
     for n in 0..KEY_COUNT {
-        match handle.view().get(format!("k{n}").as_bytes()) {
+        match handle.view().expect("view is loaded").get(format!("k{n}").as_bytes()) {
             Ok(kv) => assert_eq!(kv.expect("key exists").value, value_for_key(n)),
             Err(error) => {
                 let message = error.to_string();
@@ -103,7 +103,7 @@ fn single_member_fails_reads_of_damaged_page_and_serves_other_keys() {
     });
 
     // Hashes and snapshots fail rather than include the damaged page.
-    assert!(handle.view().hash_kv(0).is_err());
+    assert!(handle.view().expect("view is loaded").hash_kv(0).is_err());
     let snapshot_file = handle.backend().snapshot().reader().export_db();
     let mut buf = vec![0; snapshot_file.len() as usize];
     assert!(snapshot_file.read_at(0, &mut buf).is_err());

@@ -69,7 +69,7 @@ async fn delete_most_keys_and_compact(handle: &MemberHandle, key_count: usize) {
         handle.propose(RequestField::DeleteRange, &request).await.expect("delete succeeds");
     }
 
-    let revision = handle.view().revision();
+    let revision = handle.revision();
     let request = pb::CompactionRequest { revision, physical: true };
     handle.compact(&AuthInfo::default(), &request).await.expect("compaction succeeds");
 }
@@ -93,7 +93,7 @@ fn assert_every_tenth_key_remains(data_dir: &TempDataDir, key_count: usize) {
     drop(reader);
 
     let runtime = start_member(data_dir, long_timeout_options());
-    let view = runtime.handle().view();
+    let view = runtime.handle().view().expect("view is loaded");
     for n in 0..key_count {
         let is_present = view.get(format!("k{n:06}").as_bytes()).expect("read succeeds").is_some();
         assert_eq!(is_present, n % 10 == 0, "key {n}");
@@ -198,7 +198,7 @@ fn defragment_does_not_block_reads_or_writes() {
         delete_most_keys_and_compact(&handle, KEY_COUNT).await;
 
         let puts = BackgroundPuts::start(handle.clone());
-        let view = handle.view();
+        let view = handle.view().expect("view is loaded");
         let first_client = handle.clone();
         let second_client = handle.clone();
         let initial_put_count = puts.count();
@@ -295,7 +295,14 @@ fn quota_alarm_is_disarmed_automatically_after_db_shrinks() {
         let key_count = exceed_quota(&handle).await;
 
         // Deletions, compactions and reads are still accepted.
-        assert!(handle.view().get(b"k000001").expect("read succeeds").is_some());
+        assert!(
+            handle
+                .view()
+                .expect("view is loaded")
+                .get(b"k000001")
+                .expect("read succeeds")
+                .is_some()
+        );
         delete_most_keys_and_compact(&handle, key_count / 10 * 10).await;
         wait_until("the alarm is disarmed", || handle.alarms().list(0).is_empty()).await;
         assert!(handle.backend().size() <= QUOTA_BYTES / 100 * DISARM_PERCENT);
@@ -359,7 +366,7 @@ fn compaction_reuses_freed_pages_instead_of_growing_file() {
         handle.backend().commit().expect("commit succeeds");
         let initial_bytes = data_dir.db_file_len();
 
-        let request = pb::CompactionRequest { revision: handle.view().revision(), physical: true };
+        let request = pb::CompactionRequest { revision: handle.revision(), physical: true };
         // Commit once after each compaction batch, regardless of the disk's speed.
         let drive_compaction = async {
             loop {
@@ -440,7 +447,7 @@ fn physical_compaction_may_run_longer_than_request_timeout() {
         }
 
         let started_at = Instant::now();
-        let revision = handle.view().revision();
+        let revision = handle.revision();
         let request = pb::CompactionRequest { revision, physical: true };
         handle.compact(&AuthInfo::default(), &request).await.expect("compaction completes");
         assert!(

@@ -47,13 +47,13 @@ fn panic_in_write_path_releases_member_and_keeps_acknowledged_writes() {
             let mut runtime = start_in_group(&group, &data_dir, &clock);
             assert!(block_on(runtime.ready()));
             let handle = runtime.handle();
-            assert!(handle.view().revision() >= acknowledged_revision);
+            assert!(handle.revision() >= acknowledged_revision);
 
             clock.remaining_reads.store(reads * 7, Ordering::Relaxed);
             let write_until_error = async {
                 let request = pb::PutRequest { key: "k".into(), ..Default::default() };
                 while handle.propose(RequestField::Put, &request).await.is_ok() {
-                    acknowledged_revision = handle.view().revision();
+                    acknowledged_revision = handle.revision();
                 }
                 std::future::pending().await
             };

@@ -39,7 +39,7 @@ async fn put(handle: &MemberHandle, key: &str, value: &str) {
 }
 
 fn read_value(handle: &MemberHandle, key: &str) -> Option<String> {
-    let kv = handle.view().get(key.as_bytes()).expect("read succeeds")?;
+    let kv = handle.view().expect("view is loaded").get(key.as_bytes()).expect("read succeeds")?;
     Some(String::from_utf8(kv.value.to_vec()).expect("value is UTF-8"))
 }
 
@@ -187,7 +187,7 @@ fn compaction_deletes_rows_only_after_hashing() {
         }
         handle.commit_backend().await.expect("commit succeeds");
 
-        let revision = handle.view().revision();
+        let revision = handle.revision();
         let request = pb::CompactionRequest { revision, physical: true };
         let anonymous_user = Default::default();
         let compaction = handle.compact(&anonymous_user, &request);

@@ -40,12 +40,13 @@ impl IndexBuilder {
             self.finish_leaf();
         }
 
+        let key_bytes = self.leaves.iter().map(|(_, leaf)| leaf.node.key_bytes()).sum();
         let mut nodes = self.leaves;
         while nodes.len() > 1 {
             nodes = nodes.chunks(FANOUT).map(build_branch).collect();
         }
         let Some((_, root)) = nodes.pop() else { return KeyIndex::default() };
-        KeyIndex { root: root.node, sizes: root.sizes, change_count: self.change_count }
+        KeyIndex { root: root.node, sizes: root.sizes, change_count: self.change_count, key_bytes }
     }
 }
 

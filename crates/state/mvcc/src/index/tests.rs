@@ -84,6 +84,28 @@ fn build_index(changes: &[(Vec<u8>, bool)]) -> KeyIndex {
     index
 }
 
+fn sum_key_bytes(node: &IndexNode) -> usize {
+    let IndexNode::Branch(branch) = node else { return node.key_bytes() };
+    branch.children.iter().map(|child| sum_key_bytes(&child.node)).sum()
+}
+
+#[test]
+fn key_bytes_follow_splits_copies_and_merges_of_leaves() {
+    let puts = (0..400).map(|seed| (key_from_seed(seed * 7), false));
+    let deletions = (0..400).map(|seed| (key_from_seed(seed), seed < 100 || seed % 9 > 0));
+    let old_index = build_index(&puts.chain(deletions).collect::<Vec<_>>());
+    let decoded_index = decode_index(&encode_index(&old_index), None).expect("valid blocks");
+
+    let mut index = old_index.clone();
+    let limits = CompactionLimits { examined_keys_max: 400, compacted_keys_max: 400 };
+    index.compact(b"", limits, 1_000, &mut |_, _| {});
+
+    assert!(index.key_bytes < old_index.key_bytes);
+    for index in [old_index, decoded_index, index] {
+        assert_eq!(index.key_bytes, sum_key_bytes(&index.root));
+    }
+}
+
 fn arbitrary_changes() -> impl Strategy<Value = Vec<(Vec<u8>, bool)>> {
     prop::collection::vec((prop::collection::vec(0u8..3, 0..7), any::<bool>()), 1..600)
 }

@@ -31,7 +31,7 @@ fn snapshot_install_announces_auth_change_before_new_keys_are_visible() {
     let published = PublishedState::new(&state_machine_at_revision(1), Index(0));
     let snapshot_state = state_machine_at_revision(2);
     let auth_changes = published.subscribe_to_auth_changes();
-    let is_published = || published.view().revision() == 2;
+    let is_published = || published.revision() == 2;
 
     std::thread::scope(|scope| {
         // Holding the borrow blocks the publisher when it sends its notification.
@@ -49,7 +49,7 @@ fn snapshot_install_announces_auth_change_before_new_keys_are_visible() {
 #[should_panic(expected = "the published revision never decreases, but 1 follows 2")]
 fn publishing_older_view_panics() {
     let published = PublishedState::new(&state_machine_at_revision(2), Index(0));
-    published.publish_view(published.owned_view());
+    published.publish_view(published.view().try_load().unwrap());
     published.publish_view(state_machine_at_revision(1).view());
 }
 
@@ -68,4 +68,22 @@ fn publishing_event_before_its_view_panics() {
     let batch_at = |revision| RevisionChanges::Keys { revision, keys: Vec::new() };
     published.publish_events(vec![batch_at(2)], drop);
     published.publish_events(vec![batch_at(2), batch_at(3)], drop);
+}
+
+#[test]
+fn blocked_reader_gets_view_of_snapshot_or_error_after_failure() {
+    let published = PublishedState::new(&state_machine_at_revision(1), Index(0));
+    let read_revision = || published.view().blocking_load().ok().map(|view| view.revision());
+
+    std::thread::scope(|scope| {
+        published.view().withdraw();
+        let reader = scope.spawn(read_revision);
+        published.publish_snapshot(&state_machine_at_revision(2));
+        assert_eq!(reader.join().unwrap(), Some(2));
+
+        published.view().withdraw();
+        let reader = scope.spawn(read_revision);
+        published.view().close();
+        assert_eq!(reader.join().unwrap(), None);
+    });
 }

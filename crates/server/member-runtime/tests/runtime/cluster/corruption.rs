@@ -90,7 +90,7 @@ fn compaction_hash_check_raises_alarm_for_corrupt_member() {
 
     let leader_index = cluster.member_index(cluster.wait_for_leader());
     let handle = cluster.handle(leader_index);
-    let revision = handle.view().revision();
+    let revision = handle.revision();
     let request = pb::CompactionRequest { revision, physical: false };
     block_on(handle.propose(RequestField::Compaction, &request)).expect("compaction succeeds");
 
@@ -116,7 +116,7 @@ fn hash_checks_raise_no_alarm_in_healthy_cluster() {
         block_on(put(&handle, &format!("k{}", put_count % 7), &put_count.to_string()))
             .expect("put succeeds");
         if put_count % 100 == 0 {
-            let revision = handle.view().revision() - 10;
+            let revision = handle.revision() - 10;
             let request = pb::CompactionRequest { revision, physical: false };
             block_on(handle.propose(RequestField::Compaction, &request))
                 .expect("compaction succeeds");

@@ -43,7 +43,9 @@ fn member_with_damaged_page_stops_and_writes_damage_marker() {
             .expect("write succeeds");
     }
 
-    until("a read hits the damaged page", || handle.view().get(b"k50").is_err());
+    until("a read hits the damaged page", || {
+        handle.view().expect("view is loaded").get(b"k50").is_err()
+    });
     let stop_reason = block_on(handle.stopped()).to_string();
     assert!(stop_reason.contains("is damaged: page"), "{stop_reason}");
 

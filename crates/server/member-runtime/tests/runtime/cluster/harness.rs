@@ -142,7 +142,7 @@ fn handle_hash_kv(handle: &MemberHandle, revision: i64) -> Result<PeerCallRespon
         hash: hash.hash,
         compact_revision: hash.compact_revision,
         hash_revision: hash.revision,
-        revision: handle.view().revision(),
+        revision: handle.revision(),
     }))
 }
 
@@ -420,7 +420,9 @@ impl ThreadedCluster {
 
         let hashes: BTreeSet<u32> = handles
             .iter()
-            .map(|handle| handle.view().hash_kv(0).expect("read succeeds").hash)
+            .map(|handle| {
+                handle.view().expect("view is loaded").hash_kv(0).expect("read succeeds").hash
+            })
             .collect();
         assert_eq!(hashes.len(), 1, "the members' hashes differ");
     }
@@ -438,6 +440,6 @@ pub(crate) async fn put(handle: &MemberHandle, key: &str, value: &str) -> Result
 /// Reads `key` linearizably. A leader change does not make the read fail.
 pub(crate) async fn get(handle: &MemberHandle, key: &str) -> Option<String> {
     handle.read_barrier().await.expect("linearizable read succeeds");
-    let kv = handle.view().get(key.as_bytes()).expect("read succeeds")?;
+    let kv = handle.view().expect("view is loaded").get(key.as_bytes()).expect("read succeeds")?;
     Some(String::from_utf8(kv.value.to_vec()).expect("value is UTF-8"))
 }

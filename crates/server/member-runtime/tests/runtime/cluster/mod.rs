@@ -120,7 +120,7 @@ fn cluster_stays_consistent_through_member_add_promote_and_remove() {
     cluster.start_member(&new_member, bootstrap, false);
     cluster.wait_ready();
     let new_handle = cluster.runtimes[&new_member.id].handle();
-    until("the learner has caught up", || new_handle.view().len() == 200);
+    until("the learner has caught up", || new_handle.view_summary().key_count == 200);
     let promotion = MembershipChange::Promote(new_member.id);
     let members = block_on(cluster.handle(leader_index).change_membership(&promotion))
         .expect("promotion succeeds");

@@ -26,7 +26,7 @@ fn compaction_outpaces_writes_despite_long_pause_setting() {
     }
 
     let handle = cluster.handle(0);
-    let request = pb::CompactionRequest { revision: handle.view().revision(), physical: false };
+    let request = pb::CompactionRequest { revision: handle.revision(), physical: false };
     cluster
         .block_on(handle.propose(RequestField::Compaction, &request))
         .expect("compaction succeeds");

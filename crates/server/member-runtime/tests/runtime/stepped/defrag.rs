@@ -21,7 +21,7 @@ fn start_bloated_cluster() -> (SteppedCluster, usize) {
 
 fn compact(cluster: &mut SteppedCluster, member_index: usize) {
     let handle = cluster.handle(member_index);
-    let request = pb::CompactionRequest { revision: handle.view().revision(), physical: false };
+    let request = pb::CompactionRequest { revision: handle.revision(), physical: false };
     cluster
         .block_on(handle.propose(RequestField::Compaction, &request))
         .expect("compaction succeeds");

@@ -56,8 +56,8 @@ fn leader_with_full_disk_exits_once_it_falls_behind() {
         cluster.member(full_disk_member).is_ready()
     });
     assert_eq!(
-        cluster.handle(full_disk_member).view().revision(),
-        cluster.handle(healthy_member).view().revision()
+        cluster.handle(full_disk_member).revision(),
+        cluster.handle(healthy_member).revision()
     );
     cluster.run_until("the member detects the free space", |cluster| {
         cluster.handle(full_disk_member).disk_state() == DiskState::HasFreeSpace

@@ -1,11 +1,69 @@
-//! Tests that the memory used by log entries is bounded, including after a restart.
+//! Tests that log entries, queues and the key index fit into memory.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_apply::ApplyError;
+use mainstay_limits::ClientLimits;
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation};
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_member_runtime::{ByteLimits, RuntimeOptions};
+use mainstay_member_runtime::{ByteLimits, RequestError, RequestField, RuntimeOptions};
+use mainstay_mvcc::MvccError;
+use mainstay_proto::etcdserverpb as pb;
 
 use super::cluster::SteppedCluster;
+
+const MEMORY_FULL: RequestError = RequestError::Apply(ApplyError::MemoryFull);
+/// A memory limit with room for about 60 changes.
+const TINY_MEMORY_BYTES: usize = 16 << 10;
+
+/// Restarts a member with its own memory budget of `limit_bytes`.
+fn restart_with_memory(cluster: &mut SteppedCluster, index: usize, limit_bytes: usize) {
+    cluster.crash(index);
+    let budget = MemoryBudget::with_limit(ClientLimits::for_tests(), limit_bytes);
+    cluster.nodes[index].options.memory = Arc::new(budget);
+    cluster.start(index);
+}
+
+/// Takes all memory of a member until the result is dropped.
+fn fill_memory(cluster: &SteppedCluster, index: usize) -> MemoryReservation {
+    let budget = &cluster.nodes[index].options.memory;
+    ClientBudget::new(budget, "").force_reserve(MemoryAccount::Index, budget.limit())
+}
+
+#[test]
+fn snapshot_install_releases_old_view_first_and_makes_reads_wait() {
+    let options = RuntimeOptions {
+        snapshot_count: 8,
+        snapshot_catchup_entries: 2,
+        ..RuntimeOptions::default()
+    };
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &options);
+    let follower = (leader + 1) % 3;
+    cluster.put(follower, 1).expect("put succeeds");
+    cluster.run_for(Duration::from_secs(5));
+    cluster.crash(follower);
+    for _ in 0..120 {
+        cluster.put(leader, 100).expect("put succeeds");
+    }
+    cluster.run_for(Duration::from_secs(5));
+
+    restart_with_memory(&mut cluster, follower, 256 << 20);
+    let _memory = fill_memory(&cluster, follower);
+    let handle = cluster.handle(follower);
+    let old_view = Arc::downgrade(&handle.view().expect("view is loaded"));
+    cluster.run_until("the installation waits for memory", |_| handle.must_release_old_views());
+    assert!(old_view.upgrade().is_none());
+    assert!(matches!(handle.view(), Err(MvccError::IndexUnloaded)));
+    assert_eq!(handle.revision(), 2);
+
+    // The installation does not wait for memory forever.
+    let mut wait = pin!(handle.wait_for_view());
+    assert!(cluster.poll(wait.as_mut()).is_none());
+    cluster.block_on(wait);
+    assert_eq!(handle.view().expect("view is loaded").revision(), 122);
+}
 
 #[test]
 fn entries_loaded_at_startup_are_bounded_by_snapshot_byte_limit() {
@@ -39,7 +97,13 @@ fn follower_catches_up_after_peers_drop_old_entries_at_startup() {
         cluster.put(leader, 20_000).expect("put succeeds");
     }
     cluster.run_for(Duration::from_secs(1));
-    let expected_hash = cluster.handle(leader).view().hash_kv(0).expect("read succeeds").hash;
+    let expected_hash = cluster
+        .handle(leader)
+        .view()
+        .expect("view is loaded")
+        .hash_kv(0)
+        .expect("read succeeds")
+        .hash;
 
     for index in (0..3).filter(|index| *index != lagging_follower) {
         cluster.crash(index);
@@ -51,7 +115,10 @@ fn follower_catches_up_after_peers_drop_old_entries_at_startup() {
     cluster.start(lagging_follower);
     let handle = cluster.handle(lagging_follower);
     cluster.block_on(handle.read_barrier()).expect("follower catches up");
-    assert_eq!(handle.view().hash_kv(0).expect("read succeeds").hash, expected_hash);
+    assert_eq!(
+        handle.view().expect("view is loaded").hash_kv(0).expect("read succeeds").hash,
+        expected_hash
+    );
 }
 
 #[test]
@@ -74,15 +141,73 @@ fn follower_catches_up_from_wal_after_entries_are_evicted_from_memory() {
     cluster.start(lagging_follower);
     let handle = cluster.handle(lagging_follower);
     cluster.block_on(handle.read_barrier()).expect("follower catches up");
-    assert_eq!(handle.view().hash_kv(0).ok(), cluster.handle(leader).view().hash_kv(0).ok());
+    assert_eq!(
+        handle.view().expect("view is loaded").hash_kv(0).ok(),
+        cluster.handle(leader).view().expect("view is loaded").hash_kv(0).ok()
+    );
     assert_eq!(cluster.nodes[lagging_follower].snapshots_sent, 0);
 }
 
 #[test]
-fn byte_limits_use_at_most_half_of_small_container_memory() {
-    let limits = ByteLimits::for_memory(512 << 20);
-    let typical_bytes = limits.catchup + limits.proposals + limits.backlog + 2 * limits.overlay;
-    let worst_case_bytes =
-        limits.catchup + limits.buffered_rows_limit_on_full_disk() + limits.snapshot;
-    assert!(typical_bytes <= 64 << 20 && worst_case_bytes <= 256 << 20, "{limits:?}");
+fn queues_use_free_memory_and_shrink_only_under_pressure() {
+    const PUT_BYTES: usize = 1_000_000;
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
+    restart_with_memory(&mut cluster, 0, 256 << 20);
+    cluster.nodes[0].stalled_parts = vec![PartName::Committer];
+    let memory = fill_memory(&cluster, 0);
+    cluster.run_for(Duration::from_secs(1));
+
+    // The callers give up, so that the proposal window does not limit the other queues.
+    for _ in 0..15 {
+        drop(cluster.propose_put(0, PUT_BYTES));
+        cluster.run_for(Duration::from_millis(50));
+    }
+    let usage = cluster.member(0).raft_node().memory_usage();
+    for bytes in [cluster.handle(0).backend().pending_bytes(), usage.unapplied, usage.applied] {
+        assert!((3 << 20..5 << 20).contains(&bytes), "{bytes} bytes are queued");
+    }
+
+    drop(memory);
+    for _ in 0..10 {
+        cluster.put(0, PUT_BYTES).expect("put succeeds without a commit");
+    }
+}
+
+#[test]
+fn history_that_fills_memory_stops_writes_until_it_is_compacted() {
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
+    restart_with_memory(&mut cluster, 0, TINY_MEMORY_BYTES);
+    let accepted_puts = (0..100).take_while(|_| cluster.put(0, 1).is_ok()).count();
+    assert!((60..80).contains(&accepted_puts), "{accepted_puts}");
+
+    restart_with_memory(&mut cluster, 0, TINY_MEMORY_BYTES);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.put(0, 1), Err(MEMORY_FULL));
+
+    let handle = cluster.handle(0);
+    let deletion = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
+    cluster.block_on(handle.propose(RequestField::DeleteRange, &deletion)).expect("key is deleted");
+    let compaction = pb::CompactionRequest { revision: handle.revision(), physical: true };
+    cluster
+        .block_on(handle.propose(RequestField::Compaction, &compaction))
+        .expect("compaction succeeds");
+    cluster.run_for(Duration::from_secs(1));
+    cluster.put(0, 1).expect("writes resume");
+}
+
+#[test]
+fn full_memory_stops_writes_only_while_quorum_needs_that_member() {
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
+    restart_with_memory(&mut cluster, (leader + 1) % 3, TINY_MEMORY_BYTES);
+    for _ in 0..100 {
+        cluster.put(leader, 1).expect("the other members form a quorum");
+    }
+
+    restart_with_memory(&mut cluster, (leader + 2) % 3, TINY_MEMORY_BYTES);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.put(leader, 1), Err(MEMORY_FULL));
+
+    restart_with_memory(&mut cluster, (leader + 2) % 3, 256 << 20);
+    cluster.run_for(Duration::from_secs(1));
+    cluster.put(leader, 1).expect("writes resume");
 }

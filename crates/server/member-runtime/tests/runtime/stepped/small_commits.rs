@@ -23,7 +23,7 @@ fn force_new_cluster_keeps_writes_not_yet_committed_to_db() {
     }
     assert!(is_db_commit_postponed, "the commit is postponed");
 
-    let revision = cluster.handle(leader).view().revision();
+    let revision = cluster.handle(leader).revision();
     for index in 0..3 {
         cluster.crash(index);
     }
@@ -33,7 +33,7 @@ fn force_new_cluster_keeps_writes_not_yet_committed_to_db() {
         cluster.start(index);
         cluster.wait_for_leader();
         cluster.put(index, 10).expect("put succeeds");
-        assert_eq!(cluster.handle(index).view().revision(), revision + 1, "member {index}");
+        assert_eq!(cluster.handle(index).revision(), revision + 1, "member {index}");
         cluster.crash(index);
     }
 }
@@ -46,7 +46,7 @@ fn force_new_cluster_keeps_write_acknowledged_while_committer_stalls() {
         cluster.nodes[leader].stalled_parts = vec![PartName::Committer];
         cluster.put(leader, 10).expect("put succeeds");
         cluster.run_for(Duration::from_millis(400));
-        let revision = cluster.handle(leader).view().revision();
+        let revision = cluster.handle(leader).revision();
 
         for index in 0..cluster_size {
             cluster.crash(index);
@@ -57,11 +57,7 @@ fn force_new_cluster_keeps_write_acknowledged_while_committer_stalls() {
         cluster.wait_for_leader();
 
         cluster.put(leader, 10).expect("put succeeds");
-        assert_eq!(
-            cluster.handle(leader).view().revision(),
-            revision + 1,
-            "{cluster_size} members"
-        );
+        assert_eq!(cluster.handle(leader).revision(), revision + 1, "{cluster_size} members");
     }
 }
 

@@ -336,9 +336,9 @@ fn follower_with_stalled_log_receives_only_one_snapshot() {
     assert_eq!(cluster.nodes[follower].snapshots_sent, 1);
 
     cluster.nodes[follower].stalled_parts.clear();
-    let revision = cluster.handle(leader).view().revision();
+    let revision = cluster.handle(leader).revision();
     cluster.run_until("the follower catches up", |cluster| {
-        cluster.handle(follower).view().revision() == revision
+        cluster.handle(follower).revision() == revision
     });
 }
 
@@ -361,7 +361,7 @@ fn write_cancelled_while_waiting_for_leader_is_not_applied() {
     let follower = 1 - leader;
     cluster.crash(leader);
     cluster.run_for(Duration::from_secs(3));
-    let initial_revision = cluster.handle(follower).view().revision();
+    let initial_revision = cluster.handle(follower).revision();
 
     let mut pending_put = Box::pin(cluster.propose_put(follower, 100));
     assert!(cluster.poll(pending_put.as_mut()).is_none());
@@ -371,7 +371,7 @@ fn write_cancelled_while_waiting_for_leader_is_not_applied() {
 
     cluster.start(leader);
     cluster.put(follower, 100).expect("a leader is elected in time");
-    assert_eq!(cluster.handle(follower).view().revision(), initial_revision + 1);
+    assert_eq!(cluster.handle(follower).revision(), initial_revision + 1);
 }
 
 #[test]
