@@ -324,6 +324,11 @@ impl ConnectionAdmission {
                 ready!(stall_timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
                 stall_timer = None;
                 self.incoming.borrow_mut().tick(cx);
+                if self.is_first_message_waiting() || self.incoming.borrow().is_paused() {
+                    // The client cannot make progress while its socket is not read.
+                    client.record_progress(MemoryAccount::Incoming, CLIENT_PROGRESS_BYTES_MIN);
+                    client.record_progress(MemoryAccount::Untrusted, CLIENT_PROGRESS_BYTES_MIN);
+                }
                 if client.tick_stall_detector() {
                     client.close(Limit::StallSeconds);
                 }
@@ -344,8 +349,13 @@ impl ConnectionAdmission {
         self.incoming.borrow_mut().poll_ready(cx)
     }
 
+    /// Returns whether the message that will make this connection trusted is waiting for memory.
+    fn is_first_message_waiting(&self) -> bool {
+        self.is_throttled() && self.is_auth_disabled.get() && self.waiting_messages.get() > 0
+    }
+
     fn poll_untrusted_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_auth_disabled.get() && self.waiting_messages.get() > 0 {
+        if self.is_first_message_waiting() {
             // The message wakes this task when it stops waiting.
             return Poll::Pending;
         }

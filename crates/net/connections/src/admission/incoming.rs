@@ -103,7 +103,7 @@ impl IncomingData {
         };
     }
 
-    fn is_paused(&self) -> bool {
+    pub(super) fn is_paused(&self) -> bool {
         matches!(self.state, ReadState::Paused(_))
     }
 
@@ -196,6 +196,6 @@ impl IncomingData {
         // A stream leaves its requests in the buffer while its client reads no responses.
         let depends_on_client = self.partial_bytes >= CLIENT_PROGRESS_BYTES_MIN
             || self.buffered_bytes > SMALL_RESERVATION_BYTES_MAX;
-        self.memory.set_awaiting_client(depends_on_client && !self.is_paused());
+        self.memory.set_awaiting_client(depends_on_client);
     }
 }

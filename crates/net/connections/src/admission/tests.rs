@@ -161,6 +161,19 @@ async fn frozen_sender_loses_its_turn_but_paused_connection_is_not_stalled() {
     assert!(is_readable(&paused));
 }
 
+#[tokio::test(start_paused = true)]
+async fn paused_first_request_is_not_stalled() {
+    let [connection, other] = new_connections();
+    connection.set_auth_disabled(true);
+    let mut message = MessageReservation::new(&connection);
+    assert!(try_reserve_large_message(&mut message));
+
+    let _requests = other.client.force_reserve(MemoryAccount::Requests, MEMORY_LIMIT_BYTES / 2);
+    let _data = receive_frames(&connection, 10);
+    assert!(!is_readable(&connection));
+    assert!(!is_closed_as_stalled(&connection, || ()).await);
+}
+
 #[test]
 fn data_that_no_call_reads_counts_until_connection_is_idle() {
     let [connection] = new_connections();
