@@ -200,8 +200,11 @@ pub(crate) fn must_wait_for_committer(shared: &Shared) -> bool {
 
     let pending_bytes = shared.backend.pending_bytes();
     let limits = shared.options.limits.fit_into(&shared.options.memory);
+    // The writes before the alarm may have been admitted when more memory was free.
+    let full_disk_limits =
+        if shared.options.memory.is_nearly_full() { limits } else { shared.options.limits };
     pending_bytes >= limits.overlay
-        && (pending_bytes >= limits.buffered_rows_limit_on_full_disk()
+        && (pending_bytes >= full_disk_limits.buffered_rows_limit_on_full_disk()
             || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
 }

@@ -252,13 +252,21 @@ impl WatchHandle {
             if event.deleted {
                 deletion_bytes += watch_event.memory_bytes();
             }
-            if deletion_bytes > self.inner.batch_bytes_max / 8 {
+            if event.deleted && !self.has_room_for_deletions(deletion_bytes) {
                 let keys = events.map(|event| event.key).collect();
                 return Some(RevisionChanges::Keys { revision: batch.revision, keys });
             }
             batch.events.push(watch_event);
         }
         (!batch.events.is_empty()).then(|| RevisionChanges::Events(Arc::new(batch)))
+    }
+
+    /// Returns whether the events of a deletion may take `bytes`. If not, its watchers have to read
+    /// them from the history, where a compaction can overtake them.
+    fn has_room_for_deletions(&self, bytes: usize) -> bool {
+        let queue_room = self.inner.batch_bytes_max.saturating_sub(self.queued_bytes()) / 4 * 3;
+        let memory_room = self.inner.common_budget.budget().free_bytes() / 16;
+        bytes <= queue_room.min(memory_room).max(self.inner.batch_bytes_max / 8)
     }
 
     /// Queues the events of the next revision for the watch thread. Call it after publishing the

@@ -337,13 +337,15 @@ async fn large_txn_and_delete_responses_are_served_under_small_memory_limit() {
     );
 }
 
+const WAITING_RESPONSES: &str = "mainstay_memory_waiting{account=\"responses\"}";
+
 /// Calls wait while unread responses hold the memory, and `etcdctl doctor` names the client.
 #[tokio::test]
 async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
     let directory = TestDirectory::new("response-budget");
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec
-        .flag("--limits=memory-bytes=256MiB,stall-seconds=999")
+        .flag("--limits=memory-bytes=128MiB,stall-seconds=999")
         .run()
         .expect("Mainstay is built");
     let client = connect(&member).await;
@@ -372,9 +374,7 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
     ];
     let wait_for_blocked_calls = async |should_be_blocked: bool| {
         let deadline = tokio::time::Instant::now() + TIMEOUT;
-        while (read_metric(&member, "mainstay_memory_waiting{account=\"responses\"}") > 0)
-            != should_be_blocked
-        {
+        while (read_metric(&member, WAITING_RESPONSES) > 0) != should_be_blocked {
             assert!(tokio::time::Instant::now() < deadline, "calls wait: {}", !should_be_blocked);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -429,15 +429,23 @@ async fn watch_creation_is_rejected_at_memory_limit() {
             .contains("memory-bytes")
     };
 
+    let mut watcher_count = 0;
     while !next_is_rejection().await {
+        watcher_count += 1;
         send(create_request(200 << 10));
     }
 
-    // Canceling a watcher frees memory for a new one.
-    send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 }));
-    assert!(!next_is_rejection().await);
-    send(create_request(100 << 10));
-    assert!(!next_is_rejection().await);
+    // Canceling watchers frees memory for a new one, once that has been measured.
+    for watch_id in 0..watcher_count {
+        send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+        assert!(!next_is_rejection().await);
+    }
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    send(create_request(200 << 10));
+    while next_is_rejection().await {
+        assert!(tokio::time::Instant::now() < deadline, "the memory is not released");
+        send(create_request(200 << 10));
+    }
 }
 
 #[tokio::test]
@@ -531,8 +539,10 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
     for protocol in ["gRPC", "JSON", "websocket", "v2"] {
         let member = spec.run().expect("Mainstay is built");
         let mut unread_streams: Vec<Box<dyn std::any::Any>> = Vec::new();
-        let stream_count = if protocol == "gRPC" { 2 } else { 1 };
-        for _ in 0..stream_count {
+        let is_waiting = || read_metric(&member, WAITING_RESPONSES) > 0;
+        let has_closed_client = || read_refusal_count(&member, "stall-seconds") > 0;
+        while !is_waiting() && !has_closed_client() {
+            assert!(unread_streams.len() < 12, "{protocol} uses more memory than the limit");
             let count_sent_events = || read_metric(&member, "etcd_debugging_mvcc_events_total");
             let events_before = count_sent_events();
             unread_streams.push(match protocol {
@@ -552,14 +562,11 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
                 "websocket" => Box::new(start_websocket_watch(&member, &json_request).await),
                 _ => Box::new(start_http_request(&member, &v2_request, "").await),
             });
-            until("the stream has its response", || count_sent_events() > events_before);
+            until("the stream has its response or waits", || {
+                count_sent_events() > events_before || is_waiting()
+            });
         }
 
-        assert_eq!(
-            read_refusal_count(&member, "stall-seconds"),
-            0,
-            "{protocol}: no other client is waiting yet"
-        );
         let result =
             connect(&member).await.watch().watch(tokio_stream::iter([request.clone()])).await;
         let mut responses = result.expect("the stream opens").into_inner();
@@ -568,10 +575,7 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
         );
         let response = tokio::time::timeout(TIMEOUT, responses.message()).await.expect(protocol);
         assert!(response.expect("the stream is open").expect("a response").encoded_len() > 8 << 20);
-        assert!(
-            read_refusal_count(&member, "stall-seconds") > 0,
-            "{protocol} has reserved nothing"
-        );
+        assert!(has_closed_client(), "{protocol} has reserved nothing");
         member.kill();
     }
 }

@@ -436,8 +436,7 @@ impl ArchiveHistory {
                 return;
             }
 
-            let kv = mvccpb::KeyValue::decode(event.kv())
-                .expect("replayed events are well-formed");
+            let kv = mvccpb::KeyValue::decode(event.kv()).expect("replayed events are well-formed");
             if let Some(previous) = &current_kvs.remove(&kv.key) {
                 let value = (!event.deleted).then_some(&*kv.value);
                 visit(KeyChange { time, revision: event.revision.main, previous, value });
