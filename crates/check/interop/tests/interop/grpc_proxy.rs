@@ -541,18 +541,18 @@ async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client(
     let other_client = connect().await;
 
     // Calls that together exceed the memory budget wait instead of failing.
-    let write_and_read = |_| {
+    let mut puts = tokio::task::JoinSet::new();
+    for _ in 0..80 {
+        let mut kv = connect().await.kv();
         let value = vec![0; 1 << 20].into();
-        let mut kv = client.kv();
-        async move {
-            kv.put(pb::PutRequest { key: "k".into(), value, ..Default::default() }).await?;
-            kv.range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.map(drop)
-        }
-    };
-    let calls: tokio::task::JoinSet<_> = (0..40).map(write_and_read).collect();
-    for result in calls.join_all().await {
-        result.expect("the call waits for memory");
+        let request = pb::PutRequest { key: "k".into(), value, ..Default::default() };
+        puts.spawn(async move { kv.put(request).await });
     }
+    for result in puts.join_all().await {
+        result.expect("the put waits for memory");
+    }
+    let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
+    client.kv().range(range).await.expect("the large response fits");
 
     // A client that opens too many streams is rejected, while others are still served.
     let mut streams = Vec::new();

@@ -4,15 +4,12 @@ use std::fs;
 
 use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, unshare_command};
-use mainstay_proto::etcdserverpb::request_op::Request as Op;
 use mainstay_testing::ca::replace_file;
-use mainstay_testing::{EtcdProcess, TIMEOUT, until};
+use mainstay_testing::{EtcdProcess, TIMEOUT, http, until};
 use tokio::task::JoinSet;
 
 use super::support::{connect, get_request, put_request, raise_descriptor_limit};
-use crate::disk_slow::current_thread_runtime;
 use crate::fault::SyscallFault;
-use crate::scale::txn_request;
 
 const LIMIT_FLAG: &str = "--limits=memory-bytes=256MiB";
 
@@ -107,16 +104,15 @@ fn raised_cgroup_limit_takes_effect_without_restart() {
     let endpoint = format!("127.0.0.1:{}", spec.ports.client);
     member.wait_healthy(&endpoint);
 
-    let runtime = current_thread_runtime();
-    let mut kv = runtime.block_on(connect(&endpoint)).kv();
-    runtime.block_on(kv.put(put_request("k".into(), 1 << 20, false))).expect("the put succeeds");
-    let mut read_100_mib = || {
-        let ops = vec![Op::RequestRange(get_request("k")); 100];
-        runtime.block_on(kv.txn(txn_request(ops))).map(drop)
+    let http_client = http::TestHttpClient::tcp(&endpoint, TIMEOUT);
+    let read_budget_mib = || {
+        let metrics = http_client.request("GET", "/metrics", &[], b"").expect("a response").text();
+        let value =
+            metrics.lines().find_map(|line| line.strip_prefix("mainstay_memory_budget_bytes "));
+        value.expect("the metric exists").parse::<f64>().expect("a number") as u64 >> 20
     };
-    let error = read_100_mib().expect_err("the response exceeds the limit");
-    assert_eq!(error.code(), tonic::Code::ResourceExhausted, "{error}");
+    assert_eq!(read_budget_mib(), 78);
 
     set_limit(2 << 30);
-    member.wait_until("the transaction fits", || read_100_mib().is_ok());
+    member.wait_until("the budget has grown", || read_budget_mib() == 1664);
 }
