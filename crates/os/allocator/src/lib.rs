@@ -3,7 +3,7 @@
 //! By default, mimalloc purges memory that has been free for a second as part of a later
 //! allocation. In a measurement, purging a hundred megabytes delayed one request by 20 ms.
 //! [`start_purge_thread`] therefore disables that behavior and purges in the background instead,
-//! once a second.
+//! once per second.
 //!
 //! This crate depends on no other Mainstay crate. Its only unsafe code declares three functions for
 //! which the `mimalloc` crate has no safe wrappers.

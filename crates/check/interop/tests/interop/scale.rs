@@ -505,7 +505,6 @@ async fn limits_on_auth_data_size_and_alarm_count_are_enforced() {
 /// A client that does not read its watch responses fills the memory budget. A second watcher then
 /// has to wait until the member disconnects that client.
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "the cases share one large data set")]
 async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() {
     let directory = TestDirectory::new("watch-responses");
     let spec =
