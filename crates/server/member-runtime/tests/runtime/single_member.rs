@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
-use mainstay_member_runtime::{MemberHandle, MemberRuntime, RequestField, RuntimeOptions};
+use mainstay_member_runtime::{
+    Bootstrap, MemberHandle, MemberRuntime, RequestField, RuntimeOptions,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind, Snapshot};
 use mainstay_testing::{TIMEOUT, until};
@@ -96,7 +98,21 @@ fn shutdown_applies_and_commits_queued_entries() {
 
 #[test]
 fn bootstrap_interrupted_before_first_entry_completes_on_restart() {
-    let data_dir = TempDataDir::new("unborn");
+    interrupt_bootstrap_and_restart(TempDataDir::new("unborn"), long_timeout_options());
+}
+
+/// With port 0, the peer URL and therefore the configured member ID differ at every startup.
+#[test]
+fn interrupted_bootstrap_of_single_member_completes_with_another_peer_url() {
+    let mut options = long_timeout_options();
+    let mut member = options.bootstrap.members()[0].clone();
+    member.id = MemberId(member.id.0 + 1);
+    member.peer_urls = vec!["http://localhost:1".into()];
+    options.bootstrap = Bootstrap::New { local_id: member.id, members: vec![member] };
+    interrupt_bootstrap_and_restart(TempDataDir::new("unborn-moved"), options);
+}
+
+fn interrupt_bootstrap_and_restart(data_dir: TempDataDir, restart_options: RuntimeOptions) {
     let runtime = start_member(&data_dir);
     let identity = runtime.handle().identity();
     runtime.stop();
@@ -118,7 +134,7 @@ fn bootstrap_interrupted_before_first_entry_completes_on_restart() {
         mainstay_wal::Wal::create(Arc::new(OsDisk), &wal_dir, metadata).expect("WAL is accessible"),
     );
 
-    let mut runtime = start_member(&data_dir);
+    let mut runtime = data_dir.start(restart_options, OsDisk).expect("member restarts");
     block_on(async {
         runtime.ready().await;
         put(&runtime.handle(), "k", "v").await;
