@@ -132,6 +132,8 @@ enum WatchInput {
     /// Queued once for each `Open`.
     Close(WatchStreamId),
     History(HistoryReadId, Result<HistoryChunk, HistoryError>, Option<MemoryReservation>),
+    /// A history read is waiting for memory.
+    HistoryWaiting(HistoryReadId),
     /// List the watchers in [`WATCHERS_PER_PAGE`] slots of the hub, starting at the given slot.
     ListWatchers(usize, oneshot::Sender<Option<WatcherPage>>),
     Stop,
@@ -553,6 +555,7 @@ impl WatchHistoryReader {
                 // The hub divides the read, so that watchers of other keys do not have to wait.
                 break Err(revision_too_large_error());
             }
+            self.watch_handle.send(WatchInput::HistoryWaiting(job.read.id));
             self.waiting_jobs.push((job, budget.reserve(MemoryAccount::Responses, needed_bytes)));
             return;
         };
@@ -694,6 +697,7 @@ impl HubWorker {
                 self.hub.complete_history_read(id, result, &mut self.host);
                 self.host.memory.chunk_reservation = None;
             }
+            WatchInput::HistoryWaiting(id) => self.hub.on_history_read_waiting(id),
             WatchInput::ListWatchers(first_slot, reply_sender) => {
                 let client_name = |stream| self.host.outboxes.get(&stream)?.client.name.clone();
                 let with_client_name =

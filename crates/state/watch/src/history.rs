@@ -140,6 +140,7 @@ struct WaitingWatcher {
 struct PendingRead {
     waiters: Vec<WaitingWatcher>,
     is_divisible: bool,
+    is_waiting_for_memory: bool,
 }
 
 /// The hub's bookkeeping for bringing lagging watchers up to date.
@@ -174,6 +175,13 @@ impl WatchHub {
         true
     }
 
+    /// Records that a read has to wait for memory, so that another one can start meanwhile.
+    pub fn on_history_read_waiting(&mut self, id: HistoryReadId) {
+        if let Some(read) = self.catch_up.pending_reads.get_mut(&id) {
+            read.is_waiting_for_memory = true;
+        }
+    }
+
     /// Handles the result of a [`HistoryRead`]. Watchers that were removed meanwhile are ignored.
     ///
     /// # Panics
@@ -184,7 +192,7 @@ impl WatchHub {
         result: Result<HistoryChunk, HistoryError>,
         host: &mut dyn WatchHost,
     ) {
-        let PendingRead { waiters, is_divisible } =
+        let PendingRead { waiters, is_divisible, .. } =
             self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
         let slots: Vec<u32> = waiters
             .iter()
@@ -228,7 +236,9 @@ impl WatchHub {
     /// lagging watcher that can be served now.
     fn choose_start_revision(&self) -> Option<i64> {
         // If no further history read may start, serve only watchers whose revisions are in memory.
-        let min_revision = if self.catch_up.pending_reads.len() < WATCH_HISTORY_READS_MAX {
+        let reads = self.catch_up.pending_reads.values();
+        let running_count = reads.filter(|read| !read.is_waiting_for_memory).count();
+        let min_revision = if running_count < WATCH_HISTORY_READS_MAX {
             i64::MIN
         } else {
             self.recent_batches.oldest_revision()?
@@ -319,7 +329,11 @@ impl WatchHub {
             .iter()
             .map(|&slot| WaitingWatcher { slot, serial: self.watcher(slot).serial })
             .collect();
-        let pending_read = PendingRead { waiters, is_divisible: read.is_divisible() };
+        let pending_read = PendingRead {
+            waiters,
+            is_divisible: read.is_divisible(),
+            is_waiting_for_memory: false,
+        };
         self.catch_up.pending_reads.insert(id, pending_read);
         host.start_history_read(read);
     }

@@ -552,6 +552,23 @@ fn large_revision_waits_for_memory_without_delaying_other_watchers() {
 }
 
 #[test]
+fn reads_that_wait_for_memory_do_not_block_later_history_reads() {
+    let (fixture, mut workers) = set_up_without_threads();
+    let budget = &fixture.handle.inner.common_budget;
+    let _other_responses = budget.force_reserve(MemoryAccount::Responses, 20 * MIB);
+    let waiting_stream = watch_past_deletion(&fixture, 24);
+    for _ in 0..mainstay_types::limits::WATCH_HISTORY_READS_MAX {
+        waiting_stream.send(create_watcher_command("k3", "k4", 3));
+        workers.settle();
+    }
+
+    let mut stream = open_stream(&fixture.handle);
+    stream.send(create_watcher_command("k4", "", 3));
+    workers.settle();
+    assert_eq!(take_event_counts(&mut stream), [(0, 1)]);
+}
+
+#[test]
 fn large_deletion_is_queued_as_keys_and_delivered_in_one_response() {
     let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
     let mut stream = open_stream(&handle);
