@@ -27,7 +27,7 @@ use mainstay_member_runtime::{
 };
 use mainstay_mvcc::{KeyIndex, MvccError, RangeChunks, RangeReply, View};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
-use mainstay_types::{LeaseId, Version};
+use mainstay_types::{KeyRange, LeaseId, Version};
 
 use crate::api::IntoStatus;
 use crate::authz::Authorized;
@@ -137,6 +137,19 @@ pub struct LocalMember {
     election_timeout: Duration,
     strict_reconfig: bool,
     login: Arc<LoginAuthenticator>,
+}
+
+/// Why keys could not be read.
+pub(crate) enum KeyReadError {
+    /// A snapshot is being installed. Try again after [`LocalMember::wait_for_view`].
+    NoView,
+    Failed(Status),
+}
+
+impl From<Status> for KeyReadError {
+    fn from(status: Status) -> KeyReadError {
+        KeyReadError::Failed(status)
+    }
 }
 
 impl LocalMember {
@@ -252,6 +265,15 @@ impl LocalMember {
     /// Returns the newest view, or `Unavailable` while a snapshot is installed.
     fn view(&self) -> Result<Arc<View>, Status> {
         self.handle.view().map_err(IntoStatus::into_status)
+    }
+
+    fn view_for_read(&self) -> Result<Arc<View>, KeyReadError> {
+        self.handle.view().map_err(|_| KeyReadError::NoView)
+    }
+
+    /// Returns `false` while a snapshot is installed, and after a failed installation.
+    pub(crate) fn has_view(&self) -> bool {
+        self.handle.view().is_ok()
     }
 
     /// Waits for the installation of a snapshot to finish, if one is in progress.
@@ -402,8 +424,8 @@ impl LocalMember {
     pub(crate) fn range(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<RangeReply, Status> {
-        let reply = self.view()?.range(request).map_err(IntoStatus::into_status)?;
+    ) -> Result<RangeReply, KeyReadError> {
+        let reply = self.view_for_read()?.range(request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
     }
@@ -412,9 +434,9 @@ impl LocalMember {
     pub(crate) fn defer_range(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<(pb::RangeResponse, DeferredReads), Status> {
-        let reply =
-            classify::execute_range(self.view()?, request).map_err(IntoStatus::into_status)?;
+    ) -> Result<(pb::RangeResponse, DeferredReads), KeyReadError> {
+        let reply = classify::execute_range(self.view_for_read()?, request)
+            .map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
     }
@@ -436,9 +458,9 @@ impl LocalMember {
     pub(crate) fn start_chunked_range(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<(RangeReply, RangeChunks), Status> {
+    ) -> Result<(RangeReply, RangeChunks), KeyReadError> {
         let chunked_range =
-            RangeChunks::plan(self.view()?, request).map_err(IntoStatus::into_status)?;
+            RangeChunks::plan(self.view_for_read()?, request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(chunked_range)
     }
@@ -466,11 +488,21 @@ impl LocalMember {
     pub(crate) fn read_txn(
         &self,
         request: &Authorized<pb::TxnRequest>,
-    ) -> Result<(pb::TxnResponse, DeferredReads), Status> {
-        let reply = classify::execute_read_only_txn(self.view()?, request)
+    ) -> Result<(pb::TxnResponse, DeferredReads), KeyReadError> {
+        let reply = classify::execute_read_only_txn(self.view_for_read()?, request)
             .map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
+    }
+
+    /// Returns the number of keys in a range.
+    pub(crate) fn count_keys(&self, range: &KeyRange) -> Result<usize, KeyReadError> {
+        Ok(self.view_for_read()?.key_index().count(range))
+    }
+
+    /// Returns the memory in bytes that deleting `ranges` would take. Blocks the thread.
+    pub(crate) fn deletion_memory_bytes(&self, ranges: &[KeyRange]) -> Result<usize, KeyReadError> {
+        Ok(self.view_for_read()?.key_index().deletion_memory_bytes(ranges))
     }
 
     /// Runs `work` on the read pool, so that it does not block a shard.
@@ -478,7 +510,6 @@ impl LocalMember {
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        self.wait_for_view().await;
         let member = self.clone();
         self.handle.run_on_read_pool(move || work(&member)).await.map_err(IntoStatus::into_status)
     }
@@ -651,6 +682,7 @@ impl LocalMember {
     ) -> Result<HashKvCallResult, Status> {
         let revision = request.revision;
         self.handle.wait_for_compaction_hash(revision).await;
+        self.wait_for_view().await;
 
         self.run_on_read_pool(move |member| {
             let view = member.view()?;

@@ -14,6 +14,38 @@ use crate::item::KeyState;
 use crate::range::{self, RangeReply, RangeSource, decode_row};
 use crate::store::MvccStore;
 
+/// Memory for each deleted key until the deletion is committed, apart from two copies of the key:
+/// its change in the index, its row, and its element in a database page.
+const DELETED_KEY_BYTES: usize = 224;
+
+impl crate::KeyIndex {
+    /// Returns the memory in bytes that deleting `ranges` in one transaction takes until it is
+    /// committed. The ranges may overlap. This visits every key in them once.
+    pub fn deletion_memory_bytes(&self, ranges: &[KeyRange]) -> usize {
+        let mut ranges = ranges.to_vec();
+        ranges.sort_by(|a, b| a.start.cmp(&b.start));
+
+        let mut memory_bytes = 0;
+        let mut first_uncounted_key = Bytes::new();
+        for mut range in ranges {
+            range.start = range.start.max(first_uncounted_key.clone());
+            if range.is_empty() {
+                continue;
+            }
+            self.walk(&range, None, &mut |key, _| {
+                memory_bytes += DELETED_KEY_BYTES + 2 * key.len();
+                WalkStep::Continue
+            });
+            match range.end {
+                RangeEnd::Before(end) => first_uncounted_key = end,
+                RangeEnd::Unbounded => break,
+                RangeEnd::Single => {}
+            }
+        }
+        memory_bytes
+    }
+}
+
 /// Number of operations of a transaction, as etcd counts them for its metrics (mvcc,
 /// `metricsTxnWrite`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

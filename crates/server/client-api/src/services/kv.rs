@@ -10,6 +10,7 @@ use mainstay_grpc::{Status, errors};
 use mainstay_member_runtime::DiskState;
 use mainstay_mvcc::RangeReply;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::KeyRange;
 use mainstay_types::limits::{
     GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_KEYS_MAX, SMALL_MESSAGE_BYTES_MAX,
 };
@@ -26,7 +27,7 @@ use super::range::{
 use super::response_build::{BuildError, ResponseBuild};
 use crate::api::{IntoStatus, RequestMessages, ResponseSink, RpcCall};
 use crate::authz::{self, Authorized, Caller};
-use crate::local_member::LocalMember;
+use crate::local_member::{KeyReadError, LocalMember};
 use crate::metrics::RequestKind;
 
 /// Number of keys in the first chunk of a RangeStream, as in etcd.
@@ -71,14 +72,22 @@ impl Services {
         // Reading a single key is cheaper than measuring it first.
         if request.range_end.is_empty() {
             let start = Instant::now();
-            let result = self.member().range(&request);
-            let len = result.as_ref().map_or(0, |reply| encoded_range_len(None, reply));
-            if call.try_reserve_response_memory(call.protocol.response_memory_bytes(len, 1)) {
-                self.record_range(start, result.is_ok());
-                let reply = result?;
-                encode_range(out, Some(&self.header_at(reply.revision)), &reply);
-                observation.key_count = reply.kvs.len() as i64;
-                return Ok(());
+            match self.member().range(&request) {
+                Ok(reply) => {
+                    let len = encoded_range_len(None, &reply);
+                    let memory_bytes = call.protocol.response_memory_bytes(len, 1);
+                    if call.try_reserve_response_memory(memory_bytes) {
+                        self.record_range(start, true);
+                        encode_range(out, Some(&self.header_at(reply.revision)), &reply);
+                        observation.key_count = reply.kvs.len() as i64;
+                        return Ok(());
+                    }
+                }
+                Err(KeyReadError::Failed(status)) => {
+                    self.record_range(start, false);
+                    return Err(status);
+                }
+                Err(KeyReadError::NoView) => {}
             }
         }
 
@@ -210,8 +219,10 @@ impl Services {
 
         check::validate_delete_range(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
+        self.reserve_deletion_memory(call, deleted_range(&request).into_iter().collect()).await?;
 
         let result = self.member().delete_range(request).await;
+        call.response_reservation.take();
         if let Ok((response, _)) = &result
             && response.deleted > 0
         {
@@ -273,8 +284,10 @@ impl Services {
             super::prefix_quota::puts_matching_key(&request, predicate)
         })
         .await?;
+        self.reserve_deletion_memory(call, deleted_ranges(&request)).await?;
 
         let result = self.member().txn(request).await;
+        call.response_reservation.take();
         if let Ok((response, _)) = &result {
             observation.set_outcome(response);
         }
@@ -284,6 +297,32 @@ impl Services {
         response.header = self.complete_header(response.header);
         let Some(reads) = reads else { return encode(out, &response) };
         Box::pin(self.build_write_response(call, Response::ResponseTxn(response), reads, out)).await
+    }
+
+    /// Waits until there is memory to delete `ranges`. This must precede the proposal, because a
+    /// committed deletion cannot be refused, and would be applied again after every restart.
+    async fn reserve_deletion_memory(
+        &self,
+        call: &RpcCall,
+        ranges: Vec<KeyRange>,
+    ) -> Result<(), Status> {
+        if ranges.is_empty() {
+            return Ok(());
+        }
+
+        let attempt = move |member: &LocalMember, build: &mut ResponseBuild| {
+            let mut key_count = 0;
+            for range in &ranges {
+                key_count += member.count_keys(range)?;
+            }
+            if key_count > SHARD_RANGE_KEYS_MAX as usize {
+                build.require_read_pool()?;
+            }
+            build.require_memory(member.deletion_memory_bytes(&ranges)?)
+        };
+        Box::pin(self.build_response(call, attempt)).await.map_err(|status| {
+            Status::new(status.code, format!("{} (no keys were deleted)", status.message))
+        })
     }
 
     /// Completes the response to an applied write with the results of its deferred reads.
@@ -500,6 +539,25 @@ impl Services {
             request_mut(&mut chunk_request)?.advance_to(next_key, revision);
         }
     }
+}
+
+/// Returns the range that a request deletes, unless it is a single key.
+fn deleted_range(request: &pb::DeleteRangeRequest) -> Option<KeyRange> {
+    let is_range = !request.range_end.is_empty();
+    is_range.then(|| KeyRange::from_wire(request.key.clone(), request.range_end.clone()))
+}
+
+/// Returns the ranges that any branch of a transaction deletes, except for single keys.
+fn deleted_ranges(txn: &pb::TxnRequest) -> Vec<KeyRange> {
+    let mut ranges = Vec::new();
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(Op::RequestDeleteRange(request)) => ranges.extend(deleted_range(request)),
+            Some(Op::RequestTxn(nested_txn)) => ranges.extend(deleted_ranges(nested_txn)),
+            _ => {}
+        }
+    }
+    ranges
 }
 
 /// Returns whether counting the keys could block a shard, as it can at a past revision. The short

@@ -23,7 +23,7 @@ use super::Services;
 use super::response_chunks::{ChunkedResponse, chunk_memory_bytes};
 use crate::api::{IntoStatus, Protocol, RpcCall, SMALL_RESPONSE_MEMORY_BYTES};
 use crate::grpc::check_response_len;
-use crate::local_member::LocalMember;
+use crate::local_member::{KeyReadError, LocalMember};
 
 /// Why a build was abandoned.
 pub(super) enum BuildError {
@@ -31,12 +31,23 @@ pub(super) enum BuildError {
     NeedsThread,
     /// The build needs this many bytes in total.
     NeedsMemory(usize),
+    /// A snapshot is being installed.
+    NeedsView,
     Failed(Status),
 }
 
 impl From<Status> for BuildError {
     fn from(status: Status) -> BuildError {
         BuildError::Failed(status)
+    }
+}
+
+impl From<KeyReadError> for BuildError {
+    fn from(error: KeyReadError) -> BuildError {
+        match error {
+            KeyReadError::NoView => BuildError::NeedsView,
+            KeyReadError::Failed(status) => BuildError::Failed(status),
+        }
     }
 }
 
@@ -202,6 +213,14 @@ impl Services {
                 }
                 Err(BuildError::Failed(status)) => return Err(status),
                 Err(BuildError::NeedsThread) => build.is_on_read_pool = true,
+                Err(BuildError::NeedsView) => {
+                    // The installation may be waiting for this memory.
+                    drop(reservation);
+                    self.member().wait_for_view().await;
+                    if !self.member().has_view() {
+                        return Err(MvccError::IndexUnloaded.into_status());
+                    }
+                }
                 Err(BuildError::NeedsMemory(bytes)) => {
                     // Calls that waited while holding memory could deadlock.
                     drop(reservation);
