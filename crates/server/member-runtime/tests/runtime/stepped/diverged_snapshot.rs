@@ -26,12 +26,12 @@ fn snapshot_with_lower_revision_stops_member_until_restart() {
     cluster.nodes[follower].disk = twin_cluster.nodes[follower].disk.copy();
 
     // Deleting a missing key advances the log, but not the revision.
-    let request = pb::DeleteRangeRequest { key: "missing".into(), ..Default::default() };
-    for _ in 0..300 {
+    let request = pb::DeleteRangeRequest { key: vec![b'k'; 100].into(), ..Default::default() };
+    for _ in 0..120 {
         let proposal = cluster.handle(leader).propose(RequestField::DeleteRange, &request);
         cluster.block_on(proposal).expect("delete succeeds");
     }
-    cluster.run_for(Duration::from_secs(40));
+    cluster.run_for(Duration::from_secs(5));
 
     cluster.nodes[follower].stalled_parts = vec![PartName::Apply];
     cluster.start(follower);
@@ -40,11 +40,11 @@ fn snapshot_with_lower_revision_stops_member_until_restart() {
     });
     let reason = cluster.member(follower).stop_reason().expect("member has stopped").to_string();
     assert!(reason.contains("lowers the revision from 2 to 1"), "{reason}");
-    assert_eq!(cluster.handle(follower).view().revision(), 2);
+    assert_eq!(cluster.handle(follower).revision(), 2);
 
     cluster.crash(follower);
     cluster.nodes[follower].stalled_parts.clear();
     cluster.start(follower);
-    assert_eq!(cluster.handle(follower).view().revision(), 1);
+    assert_eq!(cluster.handle(follower).revision(), 1);
     cluster.put(follower, 1).expect("put succeeds");
 }
