@@ -194,6 +194,17 @@ pub trait File: Send + Sync {
     /// Hints that the kernel should start writing this range to disk, to shorten a later sync.
     fn start_writeback(&self, _offset: u64, _len: u64) {}
 
+    /// Hints that this preallocated range, which must contain only zeros, should be written with the
+    /// next sync. Later writes to it then change no metadata of the file system.
+    fn initialize_blocks(&self, _offset: u64, _len: u64) {}
+
+    /// Hints that the kernel should start reading this range into the page cache.
+    fn prefetch(&self, _offset: u64, _len: u64) {}
+
+    /// Hints that this file has lost its name `path`. When it is closed, its blocks are then freed
+    /// as by [`Disk::remove_in_background`].
+    fn free_after_close(&self, _path: &Path) {}
+
     /// Hints that this range will not be read again soon and can be evicted from the page cache.
     /// A length of 0 means the rest of the file.
     fn drop_cache(&self, _offset: u64, _len: u64) {}

@@ -4,7 +4,8 @@ use std::fs;
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
@@ -16,6 +17,8 @@ use crate::{gradual_truncate, lock};
 
 /// Alignment of direct I/O, in memory and in the file.
 const BLOCK_BYTES: usize = 4096;
+/// The default of `read_ahead_kb`, in bytes.
+const READAHEAD_BYTES: usize = 128 << 10;
 /// The magic numbers of tmpfs and ramfs (statfs(2)).
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// Unit of `st_blocks` (stat(2)).
@@ -30,6 +33,8 @@ pub struct OsDisk;
 pub struct OsFile {
     file: fs::File,
     is_locked: AtomicBool,
+    /// See [`File::free_after_close`].
+    former_path: OnceLock<PathBuf>,
 }
 
 impl Drop for OsFile {
@@ -39,12 +44,17 @@ impl Drop for OsFile {
         if *self.is_locked.get_mut() {
             lock::release(&self.file);
         }
+        if let Some(path) = self.former_path.get()
+            && let Ok(file) = self.file.try_clone()
+        {
+            gradual_truncate::enqueue(file, path);
+        }
     }
 }
 
 impl OsFile {
     pub(crate) fn new(file: fs::File) -> OsFile {
-        OsFile { file, is_locked: AtomicBool::new(false) }
+        OsFile { file, is_locked: AtomicBool::new(false), former_path: OnceLock::new() }
     }
 }
 
@@ -228,6 +238,31 @@ impl File for OsFile {
     fn start_writeback(&self, offset: u64, len: u64) {
         // On `POSIX_FADV_DONTNEED`, Linux starts writing dirty pages and evicts only clean ones.
         self.drop_cache(offset, len);
+    }
+
+    fn initialize_blocks(&self, offset: u64, len: u64) {
+        // One large write would create a large folio, all of which each later write marks as dirty.
+        let block_bytes = BLOCK_BYTES as u64;
+        for block in offset.div_ceil(block_bytes)..(offset + len) / block_bytes {
+            if self.write_at(block * block_bytes, &[0; BLOCK_BYTES]).is_err() {
+                // The content is the same either way.
+                return;
+            }
+        }
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        // Linux shortens each hint to the device's largest request or its readahead, so repeat it
+        // for the rest. Pages that are already being read are skipped.
+        let end = offset + len;
+        for start in (offset..end).step_by(READAHEAD_BYTES) {
+            let len = std::num::NonZeroU64::new(end - start);
+            let _ = fadvise(&self.file, start, len, Advice::WillNeed);
+        }
+    }
+
+    fn free_after_close(&self, path: &Path) {
+        self.former_path.get_or_init(|| path.to_owned());
     }
 
     fn drop_cache(&self, offset: u64, len: u64) {

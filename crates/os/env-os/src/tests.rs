@@ -186,3 +186,15 @@ fn unsupported_directory_sync_fails_except_for_backups() {
     crate::sync_directory_if_supported("/proc").expect("accepted for backups");
     crate::sync_directory_if_supported("/nowhere/at/all").expect_err("no such directory");
 }
+
+#[test]
+fn initialize_blocks_writes_nothing_outside_its_range() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("segment");
+    let contents = [vec![1; 5_000], vec![0; 10_000], vec![1; 100]].concat();
+    std::fs::write(&path, &contents).unwrap();
+
+    OsDisk.open(&path, OpenMode::ReadWrite).unwrap().initialize_blocks(5_000, 10_000);
+
+    assert!(std::fs::read(&path).unwrap() == contents);
+}
