@@ -38,23 +38,26 @@ impl BoltReader {
         let mut verified_pages = 0;
         let mut next_page = start_page.max(2);
         let mut buf = Vec::new();
-        while verified_pages < max_pages {
+        let mut remaining_pages = max_pages;
+        while remaining_pages > 0 {
             let Some(first_page) = (next_page..high_water).find(has_checksum) else {
                 return Ok(ScrubProgress { verified_pages, next_page: None });
             };
-            let read_end_page =
-                high_water.min(first_page + READ_PAGES_MAX.min(max_pages - verified_pages));
-            let page_count = (first_page..read_end_page).take_while(has_checksum).count();
-            if page_count == 0 {
-                // The writer freed the page between the two lookups.
-                next_page = first_page + 1;
-                continue;
-            }
+            next_page = high_water.min(first_page + READ_PAGES_MAX.min(remaining_pages));
 
-            buf.resize(page_count * pager.page_size, 0);
-            pager.read_uncached(first_page, &mut buf)?;
-            verified_pages += page_count as u64;
-            next_page = first_page + page_count as u64;
+            // One request that includes free pages is cheaper than one for each run of used pages.
+            buf.resize((next_page - first_page) as usize * pager.page_size, 0);
+            match pager.read_uncached(first_page, &mut buf) {
+                // A bad sector in a free page is harmless.
+                Err(error) if error.is_bad_sector() => {
+                    for id in (first_page..next_page).filter(has_checksum) {
+                        pager.read_uncached(id, &mut buf[..pager.page_size])?;
+                    }
+                }
+                result => result?,
+            }
+            verified_pages += (first_page..next_page).filter(has_checksum).count() as u64;
+            remaining_pages -= next_page - first_page;
         }
         Ok(ScrubProgress { verified_pages, next_page: Some(next_page) })
     }

@@ -13,7 +13,7 @@ use mainstay_backend::bolt::Error;
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
 
-/// Number of bytes verified between pauses.
+/// Number of bytes read between pauses.
 const CHUNK_BYTES: u64 = 1 << 20;
 /// Delay between startup and the first pass.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
@@ -50,34 +50,30 @@ impl Scrubber {
         let mut damaged_count = 0;
         let start = shared.clock.now();
         loop {
-            let pages_read = match shared.backend.scrub(next_page, pages_per_chunk) {
+            match shared.backend.scrub(next_page, pages_per_chunk) {
                 Ok(progress) => {
                     page_count += progress.verified_pages;
                     shared.stats.scrubbed_pages.inc_by(progress.verified_pages);
                     let Some(resume_page) = progress.next_page else { break };
                     next_page = resume_page;
-                    progress.verified_pages
                 }
                 Err(BackendError::Bolt(Error::Damaged { page, .. })) => {
                     // The backend has already passed this page to the damage handler.
                     damaged_count += 1;
                     next_page = page + 1;
-                    pages_per_chunk
                 }
                 Err(BackendError::Bolt(error)) if error.is_bad_sector() => {
                     tracing::warn!(%error, "failed to verify some pages of the database");
                     damaged_count += 1;
                     next_page += pages_per_chunk;
-                    pages_per_chunk
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to verify the pages of the database");
                     return true;
                 }
-            };
+            }
 
-            let pause =
-                Duration::from_secs_f64((pages_read * page_bytes) as f64 / bytes_per_second as f64);
+            let pause = Duration::from_secs_f64(CHUNK_BYTES as f64 / bytes_per_second as f64);
             if !matches!(stop.recv_timeout(pause), Err(RecvError::Timeout)) {
                 return false;
             }
