@@ -84,6 +84,8 @@ pub enum Tunable {
     DefragSliceBytes,
     /// Minimum free bytes that a requested defragmentation leaves in the file.
     DefragSlackBytes,
+    /// Free bytes that must remain beside a copy, for a defragmentation to begin with a rewrite.
+    DefragSpareBytes,
     /// Minimum number of rows between two checkpoints of the key index.
     CheckpointRows,
     /// Number of expired leases revoked per batch.

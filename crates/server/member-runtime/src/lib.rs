@@ -98,7 +98,7 @@ pub struct MemberRuntime {
     /// Dropping this sender stops the background work.
     shutdown_sender: Option<Sender<()>>,
     part_threads: Vec<(PartName, JoinHandle<()>)>,
-    /// The other threads to join at shutdown: the read pool, the watchdog and the scrubber.
+    /// The other threads to join at shutdown, such as the read pool and the watchdog.
     helper_threads: Vec<JoinHandle<()>>,
     /// Whether the member was created during this startup.
     is_new: bool,
@@ -245,6 +245,11 @@ fn spawn_member_threads(
     }
 
     runtime.helper_threads.push(start_watchdog(shared, shutdown, &runtime.ready)?);
+
+    let preload_shared = Arc::clone(shared);
+    let preload_shutdown = shutdown.clone();
+    let preload = move || storage::preload::preload_db(&preload_shared, &preload_shutdown);
+    runtime.helper_threads.push(spawn("preload", preload)?);
     start_monitors(shared, shutdown, &mut runtime.helper_threads)
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod index_writer;
 pub(crate) mod log_reader;
 pub(crate) mod log_thread;
 pub(crate) mod page_damage;
+pub(crate) mod preload;
 pub(crate) mod reserve;
 pub(crate) mod scrub;
 pub(crate) mod snapshot_cleanup;

@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use mainstay_bolt::{Bolt, BoltOptions, BoltReader, DamageCallback, Lineage, WriteBatch};
+use mainstay_bolt::{
+    Bolt, BoltOptions, BoltReader, CompactedCopy, DamageCallback, Lineage, WriteBatch,
+};
 use mainstay_env::Disk;
 use mainstay_failpoints::fail_point;
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term};
@@ -48,6 +50,9 @@ pub enum BackendError {
         /// Path of the database file.
         path: PathBuf,
     },
+    /// A snapshot replaced the database while it was being rewritten.
+    #[error("the leader's snapshot has replaced the database: try again")]
+    RewriteInterrupted,
     /// A file system operation failed while replacing the database or removing temporary files.
     #[error("failed to {operation} {path}: {source}")]
     Disk {
@@ -129,6 +134,8 @@ struct BackendInner {
     /// The writer, which must be locked before `shared`. `None` if the database was replaced by a
     /// file that could not be opened.
     writer: Mutex<Option<Bolt>>,
+    /// The new file of a running rewrite. Locked only while holding `writer`.
+    copy: Mutex<Option<CompactedCopy>>,
 }
 
 /// Sizes of the committed file in bytes.
@@ -246,6 +253,7 @@ impl Backend {
             pending_bytes: AtomicU64::new(0),
             growth_bytes: AtomicU64::new(0),
             writer: Mutex::new(Some(bolt)),
+            copy: Mutex::new(None),
         };
         Backend { inner: Arc::new(inner) }
     }
@@ -388,7 +396,7 @@ impl Backend {
         fail_point!("commitAfterPreCommitHook");
 
         fail_point!("beforeCommit");
-        let commit_result = bolt.commit_and_shrink(batch, relocation_bytes).map_err(Into::into);
+        let commit_result = self.commit_batch(bolt, batch, relocation_bytes);
         fail_point!("afterCommit");
 
         let reader = bolt.reader();
@@ -442,6 +450,7 @@ impl Backend {
 
         // The rename below unlinks the old file, so no further commit may go there.
         *writer = None;
+        *inner.copy.lock() = None;
         inner.remove_checksums()?;
         inner
             .disk
@@ -459,7 +468,7 @@ impl Backend {
         inner.pending_bytes.store(0, Ordering::Relaxed);
         inner.growth_bytes.store(0, Ordering::Relaxed);
         *writer = Some(bolt);
-        drop(old_state);
+        old_state.reader.free_after_close();
         Ok(())
     }
 

@@ -25,6 +25,16 @@ pub(crate) struct KeyOp {
     pub(crate) change: KeyChange,
 }
 
+impl KeyOp {
+    /// Returns the new value, if this is a put.
+    pub(crate) fn value(&self) -> Option<&Bytes> {
+        match &self.change {
+            KeyChange::Put(value) => Some(value),
+            KeyChange::Delete | KeyChange::RewriteLeaf => None,
+        }
+    }
+}
+
 /// Changes to one top-level bucket. It is first deleted, then created, and then `ops` are applied.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BucketOps {
@@ -123,7 +133,12 @@ impl WriteBatch {
         self.buckets.get_mut(bucket).expect("inserted above when it was missing")
     }
 
-    fn push(&mut self, bucket: &[u8], op: KeyOp) {
+    /// Returns the changes to rows, each with the name of its bucket.
+    pub(crate) fn ops(&self) -> impl Iterator<Item = (&Bytes, &KeyOp)> {
+        self.buckets.iter().flat_map(|(name, bucket)| bucket.ops.iter().map(move |op| (name, op)))
+    }
+
+    pub(crate) fn push(&mut self, bucket: &[u8], op: KeyOp) {
         let bucket_ops = self.bucket_ops_mut(bucket);
         if bucket_ops.ops.last().is_some_and(|last_op| last_op.key >= op.key) {
             bucket_ops.needs_sort = true;

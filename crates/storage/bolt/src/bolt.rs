@@ -160,6 +160,33 @@ impl Bolt {
             return Ok(None);
         }
 
+        Self::with_free_list_from_checksums(opened_file, options).map(Some)
+    }
+
+    /// Opens this writer's file again under its new name, with the checksums that are in memory.
+    pub(crate) fn reopen(
+        self,
+        disk: &dyn Disk,
+        path: &Path,
+        options: BoltOptions,
+        checksum_location: Option<ChecksumLocation>,
+    ) -> Result<Self> {
+        assert!(self.stored_freelist.is_none(), "the first commit frees a stored free list");
+        let checksums = self.committed_checksums();
+        drop(self);
+
+        let opened_file = OpenedFile::open(disk, path, options, checksum_location)?;
+        for (id, checksum) in (0..).zip(checksums).filter(|(_, checksum)| *checksum != NO_CHECKSUM)
+        {
+            opened_file.pager.checksums.set(id, checksum);
+        }
+        Self::with_free_list_from_checksums(opened_file, options)
+    }
+
+    fn with_free_list_from_checksums(
+        opened_file: OpenedFile,
+        options: BoltOptions,
+    ) -> Result<Self> {
         // Every gap between pages with a checksum is free. `high_water` closes the last gap.
         let mut free_list = FreeList::default();
         let high_water = opened_file.meta.high_water;
@@ -172,7 +199,7 @@ impl Bolt {
             }
             gap_start = used_page + 1;
         }
-        Self::with_free_list(opened_file, free_list, options).map(Some)
+        Self::with_free_list(opened_file, free_list, options)
     }
 
     fn with_free_list(
@@ -254,11 +281,18 @@ impl Bolt {
     /// Rewrites the checksum file if it is missing, outdated or too large.
     fn refresh_checksum_file(&mut self) {
         let page_count = self.current_snapshot.meta().high_water;
-        let Some(file) = self.checksum_file.as_mut().filter(|file| file.needs_rewrite(page_count))
-        else {
-            return;
-        };
+        if let Some(mut file) = self.checksum_file.take_if(|file| file.needs_rewrite(page_count)) {
+            file.write(
+                ChecksumRecord::new(self.identity, self.lineage),
+                &self.committed_checksums(),
+            );
+            self.checksum_file = Some(file);
+        }
+    }
 
+    /// Returns the checksum of every page in the committed state, by page id.
+    fn committed_checksums(&self) -> Vec<u32> {
+        let page_count = self.current_snapshot.meta().high_water;
         let mut table: Vec<u32> = (0..page_count).map(|id| self.pager.checksums.get(id)).collect();
         // Pages that only older snapshots use still have checksums in memory. No snapshot
         // survives a restart, so record those pages as free.
@@ -269,7 +303,7 @@ impl Bolt {
                 *checksum = NO_CHECKSUM;
             }
         }
-        file.write(ChecksumRecord::new(self.identity, self.lineage), &table);
+        table
     }
 
     /// Returns a snapshot of the last committed state. The snapshot's pages are not reused until
@@ -516,7 +550,7 @@ impl OpenedFile {
         let pager = Arc::new(Pager::new(
             path.to_owned(),
             file,
-            page_size,
+            &meta,
             std::mem::take(&mut stored_checksums.checksums),
         ));
         Ok(Self { pager, meta, file_len, identity, checksum_file, stored_checksums, seed })

@@ -114,7 +114,7 @@ impl BucketCursor {
         self.update_state(CursorState::Start)
     }
 
-    fn seek_element(&mut self, key: &[u8]) -> Result<Option<LeafElement>> {
+    pub(crate) fn seek_element(&mut self, key: &[u8]) -> Result<Option<LeafElement>> {
         self.descend_from_root(|page| match page.kind {
             NodeKind::Branch => page.view().child_index_for_key(key),
             NodeKind::Leaf => page.view().search(key).unwrap_or_else(|i| i),

@@ -12,7 +12,9 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::checksums::{NO_CHECKSUM, PageChecksums, describe_mismatch, page_checksum};
 use crate::error::{Error, Result};
+use crate::meta::BoltMeta;
 use crate::page::{NodeKind, PAGE_HEADER_BYTES, Page, PageHeader, PageView};
+use crate::prefetch::ColdRegions;
 
 /// Number of shards of the branch cache, so that reader threads do not contend for one lock.
 const CACHE_SHARDS: usize = 16;
@@ -32,6 +34,7 @@ pub(crate) struct Pager {
     /// Branch pages by id. A page is immutable while any reader can reach it. The writer evicts it
     /// when it becomes free, before it can be overwritten.
     branch_cache: [RwLock<BTreeMap<u64, Page>>; CACHE_SHARDS],
+    pub(crate) cold_regions: ColdRegions,
     pub(crate) readers: Mutex<LiveSnapshots>,
     /// Checksums of all pages that any snapshot uses.
     pub(crate) checksums: PageChecksums,
@@ -54,13 +57,14 @@ impl Pager {
     pub(crate) fn new(
         path: PathBuf,
         file: Box<dyn File>,
-        page_size: usize,
+        meta: &BoltMeta,
         checksums: PageChecksums,
     ) -> Self {
         Self {
             path,
             file,
-            page_size,
+            page_size: meta.page_size as usize,
+            cold_regions: ColdRegions::new(meta.high_water * u64::from(meta.page_size)),
             branch_cache: Default::default(),
             readers: Mutex::new(BTreeMap::new()),
             checksums,
@@ -114,6 +118,8 @@ impl Pager {
 
     /// Reads exactly `buf.len()` bytes from the start of page `id`.
     pub(crate) fn read_raw(&self, id: u64, buf: &mut [u8]) -> Result<()> {
+        let offset = self.offset(id);
+        self.cold_regions.prefetch(&*self.file, offset..offset.saturating_add(buf.len() as u64));
         self.read_with(File::read_exact_at, id, buf)
     }
 

@@ -13,6 +13,7 @@ use crate::error::{Error, Result};
 use crate::meta::{self, BoltMeta, NO_FREELIST};
 use crate::page::{BucketHeader, DEPTH_MAX, FLAG_BUCKET, NodeKind, Page};
 use crate::pager::{Pager, SnapshotPins};
+use crate::prefetch::PREFETCH_REGION_BYTES;
 
 /// The shared state of all clones of a [`BoltReader`]. Dropping it unregisters the snapshot.
 struct SnapshotState {
@@ -78,8 +79,30 @@ impl BoltReader {
         meta: BoltMeta,
         checksums: PageChecksums,
     ) -> Self {
-        let pager = Pager::new(path.to_owned(), file, meta.page_size as usize, checksums);
+        let pager = Pager::new(path.to_owned(), file, &meta, checksums);
         Self::new(Arc::new(pager), meta, meta.high_water)
+    }
+
+    /// Loads the region with this number into the page cache, unless it is unused or has been read
+    /// before. Returns the number of bytes loaded. See [`PREFETCH_REGION_BYTES`].
+    pub fn preload_region(&self, region: u64) -> u64 {
+        let pager = self.pager();
+        let start = region * PREFETCH_REGION_BYTES;
+        let end = self.size().min(start + PREFETCH_REGION_BYTES);
+        let mut pages = start / pager.page_size as u64..end / pager.page_size as u64;
+        let is_used = pages.any(|page| self.has_checksum(page));
+        if !is_used || !pager.cold_regions.prefetch(&*pager.file, start..end) {
+            return 0;
+        }
+
+        // This waits for the region. If a page is unreadable, the read that needs it reports that.
+        let _ = pager.file.read_at(end - 1, &mut [0]);
+        end - start
+    }
+
+    /// Announces that another file has taken this one's name. See [`File::free_after_close`].
+    pub fn free_after_close(&self) {
+        self.pager().file.free_after_close(&self.pager().path);
     }
 
     pub(crate) fn pager(&self) -> &Pager {

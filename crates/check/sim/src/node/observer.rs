@@ -241,6 +241,7 @@ impl RuntimeHooks for RuntimeObserver {
             Tunable::HistoryRevisions => 3,
             Tunable::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
             Tunable::DefragSlackBytes => 4 << 10,
+            Tunable::DefragSpareBytes => [0, u64::MAX][rng.below(2) as usize],
             Tunable::CheckpointRows => 1 + rng.below(40),
             Tunable::Revocations => [1, default_value][rng.below(2) as usize],
             Tunable::LogReadBytes => [1, 600, default_value][rng.below(3) as usize],

@@ -169,7 +169,9 @@ pub(super) fn is_backend_damage(error: &BackendError) -> bool {
         BackendError::Bolt(Error::Damaged { .. } | Error::NotBolt { .. }) => true,
         BackendError::Bolt(error) => error.is_bad_sector(),
         BackendError::Revision(_) | BackendError::Row { .. } => true,
-        BackendError::ReplaceFailed { .. } | BackendError::Disk { .. } => false,
+        BackendError::ReplaceFailed { .. }
+        | BackendError::RewriteInterrupted
+        | BackendError::Disk { .. } => false,
     }
 }
 

@@ -102,7 +102,11 @@ impl Part for CommitterLoop {
                 committer.shut_down(commands);
                 return NextTurn::Never;
             }
-            command => committer.execute(command, commands, commit_due),
+            // Steps and commands alternate, so that neither can starve the other.
+            command => match committer.run_rewrite_step() {
+                Ok(()) => committer.execute(command, commands, commit_due),
+                Err(error) => CommitterStepOutcome::Committed(Err(error)),
+            },
         };
 
         match outcome {
@@ -137,6 +141,9 @@ impl Part for CommitterLoop {
         }
 
         committer.retry_failed_checksums();
+        if committer.online_defrag.is_rewriting() {
+            return NextTurn::Now;
+        }
         let next_defrag_step_at = earliest_deadline(
             committer.next_defrag_step_at(),
             committer.online_defrag.next_client_check,

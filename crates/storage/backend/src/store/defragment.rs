@@ -1,11 +1,13 @@
 //! Defragmentation, either by shrinking the database file in place or by rewriting it.
 //!
 //! A *shrink pass* is one traversal of the tree that moves pages toward the start of the file, a
-//! few with each commit, so that the end of the file can be truncated.
+//! few with each commit, so that the end of the file can be truncated. A *rewrite* copies all rows
+//! to a new file, in steps between commits.
 
 use std::io;
+use std::path::PathBuf;
 
-use mainstay_bolt::{Bolt, BoltOptions, ShrinkGoal, ShrinkProgress, write_compacted};
+use mainstay_bolt::{Bolt, BoltOptions, CompactedCopy, ShrinkGoal, ShrinkProgress, WriteBatch};
 use mainstay_failpoints::{fail_point, fail_value};
 
 use super::{
@@ -56,52 +58,109 @@ impl Backend {
         self.commit_locked(self.require_writer(&mut writer)?, relocation_bytes)
     }
 
-    /// Rewrites the file without its free pages and switches to the new file. Existing views keep
-    /// reading the old one. Appends and reads continue in the meantime, but commits are blocked, so
-    /// [shrinking](Backend::start_shrinking) is preferable under load.
+    /// Commits a batch to the file, and keeps the copy of a running rewrite up to date.
+    pub(super) fn commit_batch(
+        &self,
+        bolt: &mut Bolt,
+        batch: WriteBatch,
+        relocation_bytes: u64,
+    ) -> Result<(), BackendError> {
+        let mut copy = self.inner.copy.lock();
+        let changes = copy.as_ref().map(|copy| copy.select_changes(&batch));
+        bolt.commit_and_shrink(batch, relocation_bytes)?;
+        if let Some((copy, changes)) = copy.as_mut().zip(changes) {
+            copy.record_commit(&changes);
+        }
+        Ok(())
+    }
+
+    /// Commits, and rewrites the file in a single step, during which further commits are blocked.
     ///
     /// # Errors
-    /// Fails on an I/O error. If that happens before the rename, the old file stays in use.
-    /// Afterwards, no further commit is possible, because commits to the old file would be lost.
+    /// Fails in the same cases as [`Backend::advance_rewrite`].
     pub fn defragment(&self) -> Result<(), BackendError> {
-        let mut writer = self.inner.writer.lock();
-        let bolt = self.require_writer(&mut writer)?;
-        self.commit_locked(bolt, 0)?;
-        let reader = bolt.reader();
+        self.commit()?;
+        self.start_rewrite()?;
+        self.advance_rewrite(u64::MAX).map(drop)
+    }
+
+    /// Starts a rewrite, replacing any earlier rewrite or shrink pass.
+    ///
+    /// # Errors
+    /// Fails if the new file cannot be created. The old file stays in use.
+    pub fn start_rewrite(&self) -> Result<(), BackendError> {
+        self.cancel_rewrite();
+        if let Some(message) = fail_value!("defragOpenFileError") {
+            return Err(self.injected_error(message));
+        }
 
         let inner = &*self.inner;
-        let temp_path = inner.path.with_file_name(DEFRAG_TEMP_FILE);
-        if inner
-            .disk
-            .metadata(&temp_path)
-            .map_err(|error| disk_error("look for", &temp_path, error))?
-            .is_some()
-        {
-            inner
-                .disk
-                .remove_file(&temp_path)
-                .map_err(|error| disk_error("remove", &temp_path, error))?;
-        }
-
-        // Injected failures are reported like a full disk, and the old file stays in use.
-        let injected_error = |message| {
-            disk_error("write", &temp_path, io::Error::new(io::ErrorKind::StorageFull, message))
-        };
-        if let Some(message) = fail_value!("defragOpenFileError") {
-            return Err(injected_error(message));
-        }
+        let mut writer = inner.writer.lock();
+        let bolt = self.require_writer(&mut writer)?;
+        bolt.stop_shrinking();
 
         fail_point!("defragBeforeCopy");
+        let reader = bolt.reader();
         let options = BoltOptions { page_size: reader.page_size(), ..bolt_options(&inner.options) };
-        if let Err(error) = write_compacted(&reader, &*inner.disk, &temp_path, options) {
-            // Ignore a failure to remove the temporary file, because the next startup removes it.
-            let _ = inner.disk.remove_file(&temp_path);
-            return Err(error.into());
-        }
-        if let Some(message) = fail_value!("defragdbFail") {
-            return Err(injected_error(message));
+        let copy = CompactedCopy::create(&reader, &*inner.disk, &self.copy_path(), options)?;
+        *inner.copy.lock() = Some(copy);
+        Ok(())
+    }
+
+    /// Copies about `step_bytes` to the new file. Once that is complete, switches to it and returns
+    /// `true`. Existing views keep reading the old file.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or a damaged page, which cancels the rewrite. If that happens before
+    /// the rename, the old file stays in use. Afterwards, no further commit is possible, because
+    /// commits to the old file would be lost.
+    pub fn advance_rewrite(&self, step_bytes: u64) -> Result<bool, BackendError> {
+        self.try_advance_rewrite(step_bytes).inspect_err(|_| self.cancel_rewrite())
+    }
+
+    fn try_advance_rewrite(&self, step_bytes: u64) -> Result<bool, BackendError> {
+        let mut writer = self.inner.writer.lock();
+        let source = self.require_writer(&mut writer)?.reader();
+        let mut copy = self.inner.copy.lock().take().ok_or(BackendError::RewriteInterrupted)?;
+        copy.advance(&source, step_bytes)?;
+        if !copy.is_complete() {
+            *self.inner.copy.lock() = Some(copy);
+            return Ok(false);
         }
 
+        self.switch_to_copy(&mut writer, copy)?;
+        source.free_after_close();
+        Ok(true)
+    }
+
+    /// Abandons a running rewrite, and removes its file.
+    pub fn cancel_rewrite(&self) {
+        let _writer = self.inner.writer.lock();
+        *self.inner.copy.lock() = None;
+        // The file may not exist. After any other failure, the next startup removes it.
+        let _ = self.inner.disk.remove_file(&self.copy_path());
+    }
+
+    fn copy_path(&self) -> PathBuf {
+        self.inner.path.with_file_name(DEFRAG_TEMP_FILE)
+    }
+
+    /// Returns the error of a failpoint, which looks like a full disk.
+    fn injected_error(&self, message: String) -> BackendError {
+        disk_error("write", &self.copy_path(), io::Error::new(io::ErrorKind::StorageFull, message))
+    }
+
+    fn switch_to_copy(
+        &self,
+        writer: &mut Option<Bolt>,
+        copy: CompactedCopy,
+    ) -> Result<(), BackendError> {
+        if let Some(message) = fail_value!("defragdbFail") {
+            return Err(self.injected_error(message));
+        }
+
+        let inner = &*self.inner;
+        let temp_path = self.copy_path();
         fail_point!("defragBeforeRename");
         inner.remove_checksums()?;
         inner
@@ -113,17 +172,8 @@ impl Backend {
         let directory = parent_directory(&inner.path);
         inner.disk.sync_dir(directory).map_err(|error| disk_error("sync", directory, error))?;
 
-        let options = bolt_options(&inner.options);
         let checksums = inner.options.checksum_location(&inner.disk);
-        let ignore_row = &mut |_: &[u8], _: &[u8]| {};
-        let bolt = Bolt::open_with_checksums(
-            &*inner.disk,
-            &inner.path,
-            options,
-            checksums,
-            b"",
-            ignore_row,
-        )?;
+        let bolt = copy.reopen(&*inner.disk, &inner.path, checksums)?;
         inner.register_damage_callback(&bolt);
 
         let reader = bolt.reader();

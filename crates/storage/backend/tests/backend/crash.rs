@@ -123,6 +123,13 @@ fn run_with_power_cuts(seed: u64, operation_count: usize, no_sync: bool) -> Cras
             16 if iteration > 50 => {
                 commit_and_record(&backend, &generator, &checker, Backend::defragment)
             }
+            19 if iteration % 4 == 0 => {
+                backend.start_rewrite().unwrap();
+                while !backend.advance_rewrite(32 << 10).unwrap() {
+                    backend.append(generator.next_batch());
+                    commit_and_record(&backend, &generator, &checker, Backend::commit);
+                }
+            }
             // Commit before restarting, because there is no log to replay uncommitted rows from.
             17 => {
                 commit_and_record(&backend, &generator, &checker, Backend::commit);

@@ -1,20 +1,20 @@
-//! Online defragmentation: shrinks the database file in rate-limited passes.
+//! Online defragmentation: shrinks the database file while it is in use.
 //!
-//! The file is shrunk slowly in the background, and faster while a client waits for a `Defragment`
-//! request. A *pass* moves pages from the end of the file into free space, and then truncates the
-//! file. The backend moves one batch of pages with each commit, which makes the commit a few
-//! milliseconds slower. Other requests are not blocked, because they only need the log and the
-//! views. If a requested defragmentation leaves the file much larger than upstream would, the file
-//! is rewritten.
+//! In the background, a *pass* moves pages from the end of the file into free space, one batch with
+//! each commit, and then truncates the file. A `Defragment` request *rewrites* the file instead,
+//! in steps between commits, because sequential writes are much faster on most disks. If there is
+//! no space for a copy, it runs passes first, and rewrites the file only if that remains too large.
+//! Other requests are not blocked, because they only need the log and the views.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mainstay_backend::Backend;
 use mainstay_backend::bolt::{ShrinkGoal, ShrinkProgress};
 use mainstay_failpoints::{fail_point, fail_value};
 use mainstay_types::DataDir;
 use mainstay_types::format_bytes;
-use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
+use mainstay_types::limits::{DEFRAGMENTS_WAITING_MAX, KEPT_LOG_FREE_BYTES_MIN};
 
 use super::defrag_schedule::{DbUsage, DefragSchedule, LASTING_FREE_PERCENT, STEADY_TIME};
 use super::{Committer, CommitterError};
@@ -32,6 +32,11 @@ const REQUESTED_BATCH_BYTES: u64 = 512 << 10;
 /// Minimum pause after moving a batch of pages while a client waits. The pause also lasts at least
 /// as long as the batch took, which leaves half of the disk's time to the WAL.
 const REQUESTED_PAUSE_MIN: Duration = Duration::from_millis(5);
+/// Bytes copied in a step of a rewrite, for each second that a sync takes. A step delays the log, so
+/// it is just large enough that its sync takes a fifth of the time, on a disk with 125 MB/s.
+const REWRITE_BYTES_PER_SYNC_SECOND: f64 = 500e6;
+const REWRITE_STEP_BYTES_MIN: u64 = 2 << 20;
+const REWRITE_STEP_BYTES_MAX: u64 = 64 << 20;
 /// Percentage of the quota above which shrinking is urgent.
 const NEAR_QUOTA_PERCENT: u64 = 80;
 /// A background pass leaves a tenth of the size in use as free space in the file.
@@ -81,6 +86,7 @@ struct WaitingDefragClient {
 struct DefragRequest {
     clients: Vec<ReplySender>,
     pass_count: u32,
+    is_rewriting: bool,
     /// Bytes in use that rewriting the file would save, as estimated by the first pass.
     rewrite_savings_bytes: u64,
 }
@@ -104,6 +110,21 @@ struct RunningDefrag {
     request: Option<DefragRequest>,
 }
 
+impl RunningDefrag {
+    fn new(backend: &Backend, now: Duration, request: Option<DefragRequest>) -> RunningDefrag {
+        RunningDefrag {
+            start: now,
+            initial_size: backend.size(),
+            initial_size_in_use: backend.size_in_use(),
+            size_before_pass: backend.size(),
+            blocked_since: None,
+            only_truncates: false,
+            has_failed: false,
+            request,
+        }
+    }
+}
+
 /// State of online defragmentation.
 #[derive(Default)]
 pub(crate) struct OnlineDefrag {
@@ -117,6 +138,15 @@ pub(crate) struct OnlineDefrag {
 }
 
 impl OnlineDefrag {
+    pub(super) fn is_rewriting(&self) -> bool {
+        let request = self.running.as_ref().and_then(|defrag| defrag.request.as_ref());
+        request.is_some_and(|request| request.is_rewriting)
+    }
+
+    fn request_mut(&mut self) -> Option<&mut DefragRequest> {
+        self.running.as_mut()?.request.as_mut()
+    }
+
     /// Queues a client's request. It cannot join a running defragmentation, which may have started
     /// before the compaction at `compact_revision`.
     pub(super) fn queue(
@@ -150,16 +180,8 @@ impl Committer {
             self.backend.shrink_progress(),
             Ok(ShrinkProgress::Finishing | ShrinkProgress::Blocked)
         ) {
-            self.online_defrag.running = Some(RunningDefrag {
-                start: now,
-                initial_size: size,
-                initial_size_in_use: size_in_use,
-                size_before_pass: size,
-                blocked_since: None,
-                only_truncates: true,
-                has_failed: false,
-                request: None,
-            });
+            let defrag = RunningDefrag::new(&self.backend, now, None);
+            self.online_defrag.running = Some(RunningDefrag { only_truncates: true, ..defrag });
             self.online_defrag.due = Some(now + BATCH_INTERVAL);
             return;
         }
@@ -273,13 +295,30 @@ impl Committer {
             "defragmenting"
         );
 
-        fail_point!("defragBeforeCopy");
         self.stats.defrag_inflight.set(1);
-        self.begin_defrag_pass(Some(DefragRequest {
-            clients,
-            pass_count: 1,
-            rewrite_savings_bytes: 0,
-        }))
+        let request =
+            DefragRequest { clients, pass_count: 0, is_rewriting: false, rewrite_savings_bytes: 0 };
+        let defrag = RunningDefrag::new(&self.backend, self.clock.now(), Some(request));
+        self.online_defrag.running = Some(defrag);
+
+        // A copy must leave space for the log. On tmpfs, it would take memory.
+        let spare_bytes = self.hooks.tune(Tunable::DefragSpareBytes, KEPT_LOG_FREE_BYTES_MIN);
+        let has_space = self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| {
+            !stats.is_in_memory && stats.free >= copy_bytes(size_in_use).saturating_add(spare_bytes)
+        });
+        if has_space {
+            self.start_rewrite().or_else(|reason| self.handle_failed_rewrite(&reason))
+        } else {
+            self.begin_first_requested_pass()
+        }
+    }
+
+    fn begin_first_requested_pass(&mut self) -> Result<(), CommitterError> {
+        fail_point!("defragBeforeCopy");
+        let request = self.online_defrag.running.as_mut().and_then(|defrag| defrag.request.take());
+        let request =
+            request.map(|request| DefragRequest { pass_count: 1, is_rewriting: false, ..request });
+        self.begin_defrag_pass(request)
     }
 
     fn take_ready_clients(&mut self, commands: &CommitQueue) -> Vec<ReplySender> {
@@ -304,6 +343,9 @@ impl Committer {
     /// Abandons defragmentation at shutdown. Waiting clients get `Stopped`, because their channels
     /// are dropped.
     pub(super) fn stop_defrag(&mut self) {
+        if self.online_defrag.is_rewriting() {
+            self.backend.cancel_rewrite();
+        }
         self.online_defrag = OnlineDefrag::default();
         self.stats.defrag_inflight.set(0);
     }
@@ -314,7 +356,6 @@ impl Committer {
 
     fn begin_defrag_pass(&mut self, request: Option<DefragRequest>) -> Result<(), CommitterError> {
         let now = self.clock.now();
-        let size = self.backend.size();
         let size_in_use = self.backend.size_in_use();
 
         let min_free_bytes = self.hooks.tune(Tunable::DefragSlackBytes, REQUESTED_SLACK_MIN);
@@ -329,19 +370,11 @@ impl Committer {
         };
         self.backend.start_shrinking(goal).map_err(CommitterError::from_backend)?;
 
-        let is_follow_up_pass = request.as_ref().is_some_and(|request| request.pass_count > 1);
-        let mut defrag = RunningDefrag {
-            start: now,
-            initial_size: size,
-            initial_size_in_use: size_in_use,
-            size_before_pass: size,
-            blocked_since: None,
-            only_truncates: false,
-            has_failed: false,
-            request,
-        };
+        let mut defrag = RunningDefrag::new(&self.backend, now, request);
         // All passes of one request are reported as a single defragmentation.
-        if is_follow_up_pass && let Some(previous_pass) = &self.online_defrag.running {
+        if defrag.request.is_some()
+            && let Some(previous_pass) = &self.online_defrag.running
+        {
             defrag.start = previous_pass.start;
             defrag.initial_size = previous_pass.initial_size;
             defrag.initial_size_in_use = previous_pass.initial_size_in_use;
@@ -478,10 +511,10 @@ impl Committer {
 
         self.online_defrag.running = Some(defrag);
         self.finish_defrag_request();
+        if self.online_defrag.is_rewriting() {
+            return CommitterStepOutcome::NothingCommitted;
+        }
 
-        // Read the sizes again, because finishing the request may have rewritten the file.
-        let size = self.backend.size();
-        let size_in_use = self.backend.size_in_use();
         if has_shrunk && size.saturating_sub(size_in_use) * 100 > size * LASTING_FREE_PERCENT {
             // Run again: readers have released their pages, or more space was freed meanwhile.
             return CommitterStepOutcome::without_commit(self.begin_defrag_pass(None));
@@ -492,10 +525,10 @@ impl Committer {
         CommitterStepOutcome::NothingCommitted
     }
 
-    /// Finishes a requested defragmentation and replies to its clients.
+    /// Replies to the clients after the last pass, or starts a rewrite.
     ///
     /// Passes neither merge short runs of free pages nor fill leaves completely, so a file that is
-    /// still too large is rewritten, as in etcd. Commits are blocked during the rewrite.
+    /// still too large is rewritten, as in etcd.
     fn finish_defrag_request(&mut self) {
         let defrag = self.online_defrag.running.as_ref();
         let Some(request) = defrag.and_then(|defrag| defrag.request.as_ref()) else { return };
@@ -505,35 +538,75 @@ impl Committer {
         let min_excess_bytes = 4 * self.hooks.tune(Tunable::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let excess_bytes = size.saturating_sub(needed_bytes);
         if excess_bytes <= min_excess_bytes.max(size / EXCESS_DIVISOR) {
+            fail_point!("defragBeforeRename");
             self.reply_to_clients(Ok(()));
             return;
         }
 
-        let result = self.rewrite_db(needed_bytes).map_err(|reason| {
-            let message = format!(
+        let required_bytes = copy_bytes(needed_bytes);
+        let lacks_space =
+            self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| stats.free < required_bytes);
+        let result = if lacks_space {
+            Err(format!("a copy needs {} of free disk space", format_bytes(required_bytes)))
+        } else {
+            self.start_rewrite()
+        };
+        if let Err(reason) = result {
+            self.fail_defrag_request(format!(
                 "the database occupies {} although about {} would be enough: {reason}",
                 format_bytes(size),
                 format_bytes(needed_bytes)
-            );
-            tracing::warn!(error = message, "failed to defragment");
-            RequestError::Storage(message)
-        });
-        self.reply_to_clients(result);
-    }
-
-    fn rewrite_db(&mut self, expected_size: u64) -> Result<(), String> {
-        let required_bytes = expected_size + expected_size / EXCESS_DIVISOR;
-        if self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| stats.free < required_bytes) {
-            return Err(format!(
-                "a copy needs {} of free disk space",
-                format_bytes(required_bytes)
             ));
         }
+    }
 
-        self.backend.defragment().map_err(|error| error.to_string())?;
-        // Replace the published view, which would keep the old file open.
-        (self.publish_view)();
+    fn start_rewrite(&mut self) -> Result<(), String> {
+        self.backend.start_rewrite().map_err(|error| error.to_string())?;
+        self.online_defrag.due = None;
+        self.online_defrag.request_mut().expect("only requests cause a rewrite").is_rewriting =
+            true;
         Ok(())
+    }
+
+    /// Copies the next rows, if the file is being rewritten.
+    pub(super) fn run_rewrite_step(&mut self) -> Result<(), CommitterError> {
+        if !self.online_defrag.is_rewriting() {
+            return Ok(());
+        }
+
+        let syncs = &self.stats.wal_fsync;
+        let mean_sync_secs = syncs.sum() / syncs.counts().iter().sum::<u64>().max(1) as f64;
+        let step_bytes = ((mean_sync_secs * REWRITE_BYTES_PER_SYNC_SECOND) as u64)
+            .clamp(REWRITE_STEP_BYTES_MIN, REWRITE_STEP_BYTES_MAX);
+        match self.backend.advance_rewrite(self.hooks.tune(Tunable::DefragSliceBytes, step_bytes)) {
+            Ok(false) => {}
+            Ok(true) => {
+                // Replace the published view, which would keep the old file open.
+                (self.publish_view)();
+                self.reply_to_clients(Ok(()));
+                self.online_defrag.running = None;
+            }
+            Err(error) => self.handle_failed_rewrite(&error.to_string())?,
+        }
+        Ok(())
+    }
+
+    /// Continues with passes, unless they have already run. A disk quota, for example, can prevent
+    /// a copy although the file system has space.
+    fn handle_failed_rewrite(&mut self, reason: &str) -> Result<(), CommitterError> {
+        if self.online_defrag.request_mut().is_some_and(|request| request.pass_count == 0) {
+            tracing::warn!(error = reason, "failed to copy the database; shrinking it in place");
+            return self.begin_first_requested_pass();
+        }
+
+        self.fail_defrag_request(reason.to_owned());
+        self.online_defrag.running = None;
+        Ok(())
+    }
+
+    fn fail_defrag_request(&mut self, message: String) {
+        tracing::warn!(error = message, "failed to defragment");
+        self.reply_to_clients(Err(RequestError::Storage(message)));
     }
 
     /// Sends the result to the clients that wait for a defragmentation. Shrinking continues without
@@ -553,7 +626,6 @@ impl Committer {
             None => result,
         };
         if result.is_ok() {
-            fail_point!("defragBeforeRename");
             self.stats.backend_defrag.observe(elapsed);
             mainstay_events::emit!(
                 self.stats.cluster_events,
@@ -577,4 +649,9 @@ impl Committer {
             let _ = reply_sender.send(result.clone());
         }
     }
+}
+
+/// Returns the disk space for a copy of `used_bytes`, including the space that is preallocated.
+fn copy_bytes(used_bytes: u64) -> u64 {
+    used_bytes + used_bytes / EXCESS_DIVISOR
 }
