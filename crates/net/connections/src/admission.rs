@@ -1,10 +1,10 @@
 //! Admission control, which accounts for the memory used by a connection and its calls.
 //!
 //! A connection is untrusted until it presents a certificate or a valid token, or logs in. If
-//! authentication is disabled, one complete request is enough. The calls of an untrusted connection
-//! are charged to [`MemoryAccount::Untrusted`] until they complete, and so is its data if
-//! authentication is enabled. Such a connection is *throttled*: reading pauses while that account
-//! is full. A connection is *idle* when it has no open request. See `docs/design/memory.md`.
+//! authentication is disabled, sending a message is enough. An untrusted connection is *throttled*:
+//! it is read in small chunks. Unless a request has found authentication disabled, its calls and
+//! data are also charged to [`MemoryAccount::Untrusted`], and reading pauses while that account is
+//! full. A connection is *idle* when it has no open request. See `docs/design/memory.md`.
 
 mod incoming;
 mod open_request;
@@ -186,13 +186,12 @@ impl ConnectionAdmission {
         self.is_trusted.get()
     }
 
-    /// Returns whether calls are charged to [`MemoryAccount::Untrusted`], so that reading pauses
-    /// while that account is full.
+    /// Returns whether the connection is read in small chunks.
     pub(crate) fn is_throttled(&self) -> bool {
         !self.is_trusted.get() && !self.is_exempt_from_accounting.get()
     }
 
-    /// Returns whether all received data is also charged to [`MemoryAccount::Untrusted`].
+    /// Returns whether calls and received data are charged to [`MemoryAccount::Untrusted`].
     pub(crate) fn counts_data_as_untrusted(&self) -> bool {
         self.is_throttled() && !self.is_auth_disabled.get()
     }
@@ -221,19 +220,10 @@ impl ConnectionAdmission {
     }
 
     /// Marks the connection as trusted if authentication is disabled. Call this after a
-    /// complete request.
+    /// complete message, or at the start of a large one.
     pub(crate) fn trust_if_auth_disabled(&self) {
         if self.is_auth_disabled.get() {
             self.mark_trusted();
-        }
-    }
-
-    /// Records the start of a message of `length` bytes. If the untrusted account could fill up
-    /// before any request completes, the connection would never become trusted. In that case, the
-    /// message is treated like a complete request.
-    pub(crate) fn begin_large_message(&self, length: usize) {
-        if self.open_requests.get() > 1 || length > self.control.budget.max_untrusted_bytes() {
-            self.trust_if_auth_disabled();
         }
     }
 
@@ -324,7 +314,7 @@ impl ConnectionAdmission {
                 ready!(stall_timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
                 stall_timer = None;
                 self.incoming.borrow_mut().tick(cx);
-                if self.is_first_message_waiting() || self.incoming.borrow().is_paused() {
+                if self.incoming.borrow().is_paused() {
                     // The client cannot make progress while its socket is not read.
                     client.record_progress(MemoryAccount::Incoming, CLIENT_PROGRESS_BYTES_MIN);
                     client.record_progress(MemoryAccount::Untrusted, CLIENT_PROGRESS_BYTES_MIN);
@@ -349,17 +339,7 @@ impl ConnectionAdmission {
         self.incoming.borrow_mut().poll_ready(cx)
     }
 
-    /// Returns whether the message that will make this connection trusted is waiting for memory.
-    fn is_first_message_waiting(&self) -> bool {
-        self.is_throttled() && self.is_auth_disabled.get() && self.waiting_messages.get() > 0
-    }
-
     fn poll_untrusted_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_first_message_waiting() {
-            // The message wakes this task when it stops waiting.
-            return Poll::Pending;
-        }
-
         let reserved_bytes = self.reservation.borrow().as_ref().map_or(0, MemoryReservation::bytes);
         let unreserved_bytes =
             self.received_bytes.get().saturating_sub(UNTRUSTED_GUARANTEED_BYTES + reserved_bytes);
@@ -414,16 +394,10 @@ impl ConnectionAdmission {
         }
     }
 
-    /// Charges buffered data to an untrusted connection, unless authentication is disabled.
+    /// Charges buffered data or new calls to an untrusted connection, unless authentication is
+    /// disabled.
     pub(crate) fn charge_buffered_bytes(&self, bytes: usize) {
-        if !self.is_auth_disabled.get() {
-            self.charge_call_memory(bytes);
-        }
-    }
-
-    /// Charges the memory used by new calls, if the connection is throttled.
-    pub(crate) fn charge_call_memory(&self, bytes: usize) {
-        if self.is_throttled() {
+        if self.counts_data_as_untrusted() {
             self.received_bytes.set(self.received_bytes.get().saturating_add(bytes));
         }
     }

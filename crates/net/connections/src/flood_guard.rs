@@ -258,7 +258,7 @@ impl FrameCounter {
                     // In the worst case, every compressed byte expands to a header field.
                     let field_count =
                         std::mem::take(&mut self.header_fragment_len).min(FIELDS_PER_CALL_MAX);
-                    admission.charge_call_memory(UNTRUSTED_HEADERS_FACTOR * field_count);
+                    admission.charge_buffered_bytes(UNTRUSTED_HEADERS_FACTOR * field_count);
                 }
                 continue;
             }
@@ -286,7 +286,7 @@ impl FrameCounter {
         match frame_type {
             HEADERS => {
                 self.call_count += 1;
-                admission.charge_call_memory(CALL_BYTES);
+                admission.charge_buffered_bytes(CALL_BYTES);
                 self.header_block_len = 0;
                 self.count_header_fragment(payload_len, admission);
                 if let Some(ping_policy) = &mut self.ping_policy {

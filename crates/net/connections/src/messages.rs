@@ -8,7 +8,6 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
@@ -20,13 +19,8 @@ use mainstay_limits::memory::{
     ClientBudget, MemoryAccount, MemoryReservation, PendingReservation, ReservationTooLarge,
 };
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
-use tokio::time::Instant;
 
 use crate::admission::{ConnectionAdmission, STREAM_WINDOW_BYTES};
-
-/// Without authentication, a client that is still sending its first request after this time is
-/// trusted, so that slow links do not occupy the memory for untrusted clients.
-const SLOW_UPLOAD_TIME: Duration = Duration::from_millis(500);
 
 /// Records the rejection of a call that cannot wait for memory, and returns its status.
 pub fn reject_excess_call(client: &ClientBudget) -> Status {
@@ -50,7 +44,7 @@ pub struct MessageReservation {
     is_response: bool,
     /// The bytes of the message that count as the connection's incoming data.
     received_len: usize,
-    reserved_at: Option<Instant>,
+    is_reserved: bool,
     reservation: Option<MemoryReservation>,
     pending_reservation: Option<PendingReservation>,
 }
@@ -95,7 +89,7 @@ impl MessageReservation {
             return Poll::Ready(Ok(()));
         };
 
-        admission.begin_large_message(length);
+        admission.trust_if_auth_disabled();
         match self.account(admission) {
             MemoryAccount::Untrusted => self.poll_memory(length, cx),
             // The proxy copies a response into the frame that it sends to its client.
@@ -117,7 +111,7 @@ impl MessageReservation {
 
     /// Returns `Ready` once `bytes` are reserved. An existing reservation is not enlarged.
     fn poll_memory(&mut self, mut bytes: usize, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        let Some(admission) = self.admission.clone().filter(|_| self.reserved_at.is_none()) else {
+        let Some(admission) = self.admission.clone().filter(|_| !self.is_reserved) else {
             return Poll::Ready(Ok(()));
         };
         let client = admission.client();
@@ -144,7 +138,7 @@ impl MessageReservation {
         self.stop_waiting();
 
         let reservation = result.map_err(too_large_status)?;
-        self.reserved_at = Some(Instant::now());
+        self.is_reserved = true;
         if admission.counts_data_as_untrusted() && reservation.account() == MemoryAccount::Untrusted
         {
             admission.keep_reserved_until_idle(reservation);
@@ -165,13 +159,6 @@ impl MessageReservation {
         {
             self.received_len += bytes;
             admission.incoming.borrow_mut().record_delivered(bytes);
-
-            let is_slow = self.reserved_at.is_some_and(|time| time.elapsed() > SLOW_UPLOAD_TIME);
-            if is_slow && !admission.is_trusted() {
-                admission.trust_if_auth_disabled();
-                self.reserved_at = None;
-                self.reservation = None;
-            }
         }
     }
 
@@ -194,7 +181,7 @@ impl MessageReservation {
 
     /// Releases the reserved memory, or stops waiting for it.
     pub fn release(&mut self) {
-        self.reserved_at = None;
+        self.is_reserved = false;
         self.reservation = None;
         self.stop_waiting();
         if let Some(admission) = &self.admission {
@@ -207,7 +194,6 @@ impl MessageReservation {
             && let Some(admission) = &self.admission
         {
             admission.waiting_messages.update(|count| count - 1);
-            admission.client().wake();
         }
     }
 }
@@ -281,7 +267,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
             // Without a reservation, a message may only decompress to a small size. If that
             // fails, reserve memory and try again below.
             let is_compressed = framed_message[0] == 1;
-            let max_bytes = if is_compressed && self.reservation.reserved_at.is_none() {
+            let max_bytes = if is_compressed && !self.reservation.is_reserved {
                 self.max_bytes.min(SMALL_MESSAGE_BYTES_MAX)
             } else {
                 self.max_bytes

@@ -41,7 +41,7 @@ impl OpenRequest {
         let open_request_count = admission.open_requests.get() + 1;
         // An earlier request from the same socket read may have completed and reset
         // `received_bytes`, so make sure that all open requests are still charged.
-        admission.charge_call_memory(
+        admission.charge_buffered_bytes(
             (open_request_count * CALL_BYTES).saturating_sub(admission.received_bytes.get()),
         );
 

@@ -213,8 +213,6 @@ fn unauthenticated_message_is_read_once_its_memory_is_reserved() {
 async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
     let [sending_connection, waiting_connection] = new_connections();
     let _others = occupy_half_of_untrusted_memory(&sending_connection);
-    sending_connection.set_auth_disabled(true);
-    waiting_connection.set_auth_disabled(true);
     let mut reserved_message = MessageReservation::new(&sending_connection);
     let mut waiting_message = MessageReservation::new(&waiting_connection);
 
@@ -225,7 +223,6 @@ async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
     );
 
     assert!(!try_reserve_large_message(&mut waiting_message));
-    assert!(!is_readable(&waiting_connection));
     assert!(
         !is_closed_as_stalled(&waiting_connection, || ()).await,
         "waiting for memory is not a stall"
@@ -233,17 +230,14 @@ async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
     assert!(is_closed_as_stalled(&sending_connection, || ()).await);
 }
 
-#[tokio::test(start_paused = true)]
-async fn slow_first_request_makes_room_for_others_when_auth_is_disabled() {
-    let [connection] = new_connections();
-    connection.set_auth_disabled(true);
-    let mut message = MessageReservation::new(&connection);
-    assert!(try_reserve_large_message(&mut message));
-
-    for expected_bytes in [LARGE_MESSAGE_BYTES, 0] {
-        message.record_received_bytes(FRAME_BYTES);
-        assert_eq!(connection.client.reserved_bytes(MemoryAccount::Untrusted), expected_bytes);
-        sleep(Duration::from_secs(1)).await;
+#[test]
+fn first_requests_share_no_limit_when_auth_is_disabled() {
+    let mut messages = Vec::new();
+    for connection in new_connections::<10>() {
+        connection.set_auth_disabled(true);
+        let mut message = MessageReservation::new(&connection);
+        assert!(try_reserve_large_message(&mut message));
+        messages.push(message);
     }
 }
 
@@ -277,14 +271,13 @@ fn large_first_request_is_accepted_when_auth_is_disabled() {
 }
 
 #[test]
-fn large_message_unthrottles_connection_when_auth_is_disabled() {
-    let [connection] = new_connections();
-    connection.set_auth_disabled(true);
-    let _calls: Vec<_> = (0..400).map(|_| open_request(&connection)).collect();
-    assert!(connection.poll_read_capacity(&mut noop_context()).is_pending());
-
-    assert!(try_reserve_large_message(&mut MessageReservation::new(&connection)));
-    assert!(connection.is_trusted());
+fn calls_without_messages_pause_connection_only_if_auth_is_enabled() {
+    for is_auth_disabled in [false, true] {
+        let [connection] = new_connections();
+        connection.set_auth_disabled(is_auth_disabled);
+        let _calls: Vec<_> = (0..400).map(|_| open_request(&connection)).collect();
+        assert_eq!(is_readable(&connection), is_auth_disabled);
+    }
 }
 
 #[test]

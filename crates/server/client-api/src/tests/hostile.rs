@@ -293,7 +293,7 @@ fn trusted_connections_are_not_evicted_at_connection_limit() {
     });
 }
 
-/// The attackers announce twice the memory available for large messages, then stall mid-body.
+/// The attackers announce twice the memory for clients without credentials, then stall mid-body.
 #[test]
 fn stalled_request_bodies_are_evicted_to_admit_large_put() {
     let stall_timeout = Duration::from_millis(500);
@@ -301,6 +301,10 @@ fn stalled_request_bodies_are_evicted_to_admit_large_put() {
         TestMember::start_with(ServerConfig { shards: 1, stall_timeout, ..local_config() });
 
     run(async {
+        let root_client = GrpcClient::connect(&server.address()).await;
+        enable_auth(&root_client).await;
+        let token = log_in(&root_client, "root").await;
+
         let mut attackers = tokio::task::JoinSet::new();
         for _ in 0..16 {
             let mut socket =
@@ -320,7 +324,8 @@ fn stalled_request_bodies_are_evicted_to_admit_large_put() {
         // Retry, because the short stall timeout may also hit this client on a busy machine.
         let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_000_000));
         let put = format!(
-            "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\ncontent-length: {}\r\n\r\n{body}",
+            "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\nauthorization: {token}\r\n\
+             content-length: {}\r\n\r\n{body}",
             body.len()
         );
         let mut status = [0; 12];
