@@ -25,7 +25,7 @@ use mainstay_member_runtime::{
     DbCopy, DiskState, MemberHandle, MemberIdentity, PublishedRaftStatus, RecentDelays,
     RequestError, RequestField, RuntimeOptions, WatchClient, WatchStream, WatcherPage,
 };
-use mainstay_mvcc::{KeyIndex, MvccError, RangeChunks, RangeReply, View};
+use mainstay_mvcc::{KeyIndex, KeySizes, MvccError, RangeChunks, RangeReply, View};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{KeyRange, LeaseId, Version};
 
@@ -495,9 +495,9 @@ impl LocalMember {
         Ok(reply)
     }
 
-    /// Returns the number of keys in a range.
-    pub(crate) fn count_keys(&self, range: &KeyRange) -> Result<usize, KeyReadError> {
-        Ok(self.view_for_read()?.key_index().count(range))
+    /// Returns the number and size of the keys in a range.
+    pub(crate) fn key_sizes(&self, range: &KeyRange) -> Result<KeySizes, KeyReadError> {
+        Ok(self.view_for_read()?.key_index().sizes(range))
     }
 
     /// Returns the memory in bytes that deleting `ranges` would take. Blocks the thread.

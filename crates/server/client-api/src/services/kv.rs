@@ -8,7 +8,7 @@ use mainstay_apply::deferred::{DeferredReads, encode_length_prefix};
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_grpc::{Status, errors};
 use mainstay_member_runtime::DiskState;
-use mainstay_mvcc::RangeReply;
+use mainstay_mvcc::{KeySizes, RangeReply};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::KeyRange;
 use mainstay_types::limits::{
@@ -311,18 +311,20 @@ impl Services {
         }
 
         let attempt = move |member: &LocalMember, build: &mut ResponseBuild| {
-            let mut key_count = 0;
+            let mut sizes = KeySizes::default();
             for range in &ranges {
-                key_count += member.count_keys(range)?;
+                sizes += member.key_sizes(range)?;
             }
-            if key_count > SHARD_RANGE_KEYS_MAX as usize {
-                build.require_read_pool()?;
+            // Deleting this little takes no more memory than an ordinary put.
+            if sizes.keys <= SHARD_RANGE_KEYS_MAX as u64
+                && sizes.live_bytes <= LARGE_RESPONSE_BYTES as u64
+            {
+                return Ok(());
             }
+            build.require_read_pool()?;
             build.require_memory(member.deletion_memory_bytes(&ranges)?)
         };
-        Box::pin(self.build_response(call, attempt)).await.map_err(|status| {
-            Status::new(status.code, format!("{} (no keys were deleted)", status.message))
-        })
+        Box::pin(self.build_response(call, attempt)).await
     }
 
     /// Completes the response to an applied write with the results of its deferred reads.

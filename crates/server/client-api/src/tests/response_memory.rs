@@ -281,18 +281,26 @@ fn deletion_that_cannot_fit_is_refused_and_succeeds_in_parts() {
     run(async {
         let fixture = Fixture::start().await;
         for n in 0..50 {
-            fixture.member.put(format!("kk{n:02}{}", "x".repeat(100_000)), "").await;
+            fixture
+                .member
+                .put(format!("kk{n:02}{}", "x".repeat(20_000)), "x".repeat(100_000))
+                .await;
         }
+        let index_bytes = fixture.budget.free_bytes() - 1_500_000;
+        let _index = ClientBudget::new(&fixture.budget, "index")
+            .force_reserve(MemoryAccount::Index, index_bytes);
 
         let response = fixture.client.call(TXN, &txn_of([delete_from("kk", false)])).await;
         assert_eq!(response.code, mainstay_grpc::Code::ResourceExhausted as u8);
-        assert!(response.text.ends_with("(no keys were deleted)"), "{}", response.text);
 
         // Keys in overlapping ranges count once.
         for start in ["kk40", "kk30", "kk20", "kk10", "kk00"] {
-            let mut ops = vec![delete_from(start, false); 10];
-            ops[0] = delete_from(start, true);
-            assert_eq!(fixture.txn(&txn_of(ops)).await[0].len(), 10);
+            let request = txn_of(vec![delete_from(start, false); 10]);
+            let txn: pb::TxnResponse = fixture.client.call(TXN, &request).await.ok();
+            assert!(matches!(
+                &txn.responses[0].response,
+                Some(Response::ResponseDeleteRange(response)) if response.deleted == 10
+            ));
         }
     });
 }
