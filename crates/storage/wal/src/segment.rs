@@ -357,7 +357,6 @@ pub(crate) fn read_live_segment(
     visit: &mut dyn FnMut(WalRecordContent) -> Result<bool, WalError>,
 ) -> Result<bool, WalError> {
     let mut reader = SegmentReader::new(segment)?;
-    let start_offset = cursor.offset;
     let mut should_continue = true;
     while should_continue {
         let position = RecordPosition { file: &segment.path, offset: cursor.offset };
@@ -376,10 +375,6 @@ pub(crate) fn read_live_segment(
         should_continue = visit(content)?;
         *cursor = ReadCursor { offset: end, crc: Some(crc) };
     }
-
-    // Evict the cached pages. The writer bypasses the page cache, so cached zeros at the end of
-    // the segment could hide the records that it appends next.
-    segment.file.drop_cache(start_offset, reader.len.saturating_sub(start_offset));
     Ok(should_continue)
 }
 
