@@ -70,6 +70,21 @@ impl Histogram {
         self.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
+    /// Returns the lower bound of the bucket that contains the median, or 0 for the first bucket.
+    pub fn median_lower_bound(&self) -> f64 {
+        let counts = self.counts();
+        let mut rank = counts.iter().sum::<u64>().div_ceil(2);
+        let mut lower_bound = 0.0;
+        for (count, bound) in counts.into_iter().zip(self.bounds()) {
+            if rank <= count {
+                break;
+            }
+            rank -= count;
+            lower_bound = *bound;
+        }
+        lower_bound
+    }
+
     /// Returns the sum of all recorded values.
     pub fn sum(&self) -> f64 {
         f64::from_bits(self.sum.load(Ordering::Relaxed))

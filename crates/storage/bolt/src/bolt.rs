@@ -272,6 +272,16 @@ impl Bolt {
         self.checksum_file.as_ref().is_none_or(|file| !file.has_failed)
     }
 
+    /// Writes the checksum file again, after the caller has removed it.
+    pub fn recreate_checksum_file(&mut self) {
+        if let Some(file) = &mut self.checksum_file {
+            file.close();
+        }
+        if !self.is_stopped {
+            self.refresh_checksum_file();
+        }
+    }
+
     /// Sets the callback for damaged pages. Only the first call has an effect.
     pub fn set_damage_callback(&self, callback: DamageCallback) {
         // An error means that a callback is already set.

@@ -543,6 +543,11 @@ impl ChecksumFile {
         !self.has_failed && (self.file.is_none() || has_too_many_records || has_db_shrunk)
     }
 
+    /// Closes the file, which must then be rewritten.
+    pub(crate) fn close(&mut self) {
+        self.file = None;
+    }
+
     /// Replaces the file with a single record that holds `table`, the checksums of all pages.
     pub(crate) fn write(&mut self, mut record: ChecksumRecord, table: &[u32]) {
         // Runs of free pages are left out.

@@ -102,7 +102,7 @@ impl Part for CommitterLoop {
                 committer.shut_down(commands);
                 return NextTurn::Never;
             }
-            // Steps and commands alternate, so that neither can starve the other.
+            // Each turn may run a step and a command, so that neither can starve the other.
             command => match committer.run_rewrite_step() {
                 Ok(()) => committer.execute(command, commands, commit_due),
                 Err(error) => CommitterStepOutcome::Committed(Err(error)),
@@ -141,12 +141,9 @@ impl Part for CommitterLoop {
         }
 
         committer.retry_failed_checksums();
-        if committer.online_defrag.is_rewriting() {
-            return NextTurn::Now;
-        }
         let next_defrag_step_at = earliest_deadline(
-            committer.next_defrag_step_at(),
-            committer.online_defrag.next_client_check,
+            committer.online_defrag.next_rewrite_step_at().or(committer.next_defrag_step_at()),
+            committer.online_defrag.next_client_check(),
         );
         let maintenance_due = earliest_deadline(committer.checksums_due, next_defrag_step_at);
         NextTurn::OnInput(earliest_deadline(*commit_due, maintenance_due))
@@ -199,7 +196,7 @@ impl Committer {
                 self.prepare_follower_snapshot(commands, follower)
             }
             Some(CommitCommand::ExportDb(reply_sender)) => self.export_db(commands, reply_sender),
-            None if self.online_defrag.next_client_check.is_some_and(|due| due <= now) => {
+            None if self.online_defrag.next_client_check().is_some_and(|due| due <= now) => {
                 match self.begin_requested_defrag(commands) {
                     Ok(()) => return CommitterStepOutcome::NothingCommitted,
                     Err(error) => Err(error),

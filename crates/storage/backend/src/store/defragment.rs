@@ -163,10 +163,10 @@ impl Backend {
         let temp_path = self.copy_path();
         fail_point!("defragBeforeRename");
         inner.remove_checksums()?;
-        inner
-            .disk
-            .rename(&temp_path, &inner.path)
-            .map_err(|error| disk_error("rename", &temp_path, error))?;
+        if let Err(error) = inner.disk.rename(&temp_path, &inner.path) {
+            self.require_writer(writer)?.recreate_checksum_file();
+            return Err(disk_error("rename", &temp_path, error));
+        }
         // The rename has unlinked the old file, so no further commit may go there.
         *writer = None;
         let directory = parent_directory(&inner.path);

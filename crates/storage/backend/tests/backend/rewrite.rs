@@ -65,6 +65,18 @@ fn failed_rewrite_removes_copy_and_keeps_old_file() {
 }
 
 #[test]
+fn failed_rename_keeps_page_checksums() {
+    let disk = SimDisk::new(1);
+    let backend = start_rewrite(&disk, &mut BatchGenerator::new(1));
+
+    disk.remove_file(COPY_PATH.as_ref()).unwrap();
+    backend.advance_rewrite(u64::MAX).unwrap_err();
+
+    drop(backend);
+    assert_eq!(try_open(&disk, false).unwrap().checksum_state(), ChecksumState::Valid);
+}
+
+#[test]
 fn snapshot_cancels_rewrite() {
     let leader_disk = SimDisk::new(2);
     let mut leader_generator = BatchGenerator::new(2);

@@ -37,6 +37,8 @@ const REQUESTED_PAUSE_MIN: Duration = Duration::from_millis(5);
 const REWRITE_BYTES_PER_SYNC_SECOND: f64 = 500e6;
 const REWRITE_STEP_BYTES_MIN: u64 = 2 << 20;
 const REWRITE_STEP_BYTES_MAX: u64 = 64 << 20;
+/// Pause after each step of a rewrite, in which the log has the disk to itself.
+const REWRITE_PAUSE: Duration = Duration::from_millis(1);
 /// Percentage of the quota above which shrinking is urgent.
 const NEAR_QUOTA_PERCENT: u64 = 80;
 /// A background pass leaves a tenth of the size in use as free space in the file.
@@ -86,7 +88,10 @@ struct WaitingDefragClient {
 struct DefragRequest {
     clients: Vec<ReplySender>,
     pass_count: u32,
-    is_rewriting: bool,
+    /// Free disk space below which a rewrite gives way to passes. Zero once those have begun.
+    free_bytes_min: u64,
+    /// When the next rows are copied, if the file is being rewritten.
+    next_rewrite_step_at: Option<Duration>,
     /// Bytes in use that rewriting the file would save, as estimated by the first pass.
     rewrite_savings_bytes: u64,
 }
@@ -134,13 +139,21 @@ pub(crate) struct OnlineDefrag {
     schedule: DefragSchedule,
     waiting_clients: Vec<WaitingDefragClient>,
     /// When to check again whether `waiting_clients` can be served.
-    pub(super) next_client_check: Option<Duration>,
+    next_client_check: Option<Duration>,
 }
 
 impl OnlineDefrag {
-    pub(super) fn is_rewriting(&self) -> bool {
-        let request = self.running.as_ref().and_then(|defrag| defrag.request.as_ref());
-        request.is_some_and(|request| request.is_rewriting)
+    pub(super) fn next_rewrite_step_at(&self) -> Option<Duration> {
+        self.running.as_ref()?.request.as_ref()?.next_rewrite_step_at
+    }
+
+    /// Returns when to check whether the defragmentation of waiting clients can begin.
+    pub(super) fn next_client_check(&self) -> Option<Duration> {
+        self.next_client_check.filter(|_| !self.is_rewriting())
+    }
+
+    fn is_rewriting(&self) -> bool {
+        self.next_rewrite_step_at().is_some()
     }
 
     fn request_mut(&mut self) -> Option<&mut DefragRequest> {
@@ -296,13 +309,18 @@ impl Committer {
         );
 
         self.stats.defrag_inflight.set(1);
-        let request =
-            DefragRequest { clients, pass_count: 0, is_rewriting: false, rewrite_savings_bytes: 0 };
+        let spare_bytes = self.hooks.tune(Tunable::DefragSpareBytes, KEPT_LOG_FREE_BYTES_MIN);
+        let request = DefragRequest {
+            clients,
+            pass_count: 0,
+            free_bytes_min: spare_bytes / 2,
+            next_rewrite_step_at: None,
+            rewrite_savings_bytes: 0,
+        };
         let defrag = RunningDefrag::new(&self.backend, self.clock.now(), Some(request));
         self.online_defrag.running = Some(defrag);
 
         // A copy must leave space for the log. On tmpfs, it would take memory.
-        let spare_bytes = self.hooks.tune(Tunable::DefragSpareBytes, KEPT_LOG_FREE_BYTES_MIN);
         let has_space = self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| {
             !stats.is_in_memory && stats.free >= copy_bytes(size_in_use).saturating_add(spare_bytes)
         });
@@ -316,8 +334,12 @@ impl Committer {
     fn begin_first_requested_pass(&mut self) -> Result<(), CommitterError> {
         fail_point!("defragBeforeCopy");
         let request = self.online_defrag.running.as_mut().and_then(|defrag| defrag.request.take());
-        let request =
-            request.map(|request| DefragRequest { pass_count: 1, is_rewriting: false, ..request });
+        let request = request.map(|request| DefragRequest {
+            pass_count: 1,
+            free_bytes_min: 0,
+            next_rewrite_step_at: None,
+            ..request
+        });
         self.begin_defrag_pass(request)
     }
 
@@ -563,23 +585,33 @@ impl Committer {
     fn start_rewrite(&mut self) -> Result<(), String> {
         self.backend.start_rewrite().map_err(|error| error.to_string())?;
         self.online_defrag.due = None;
-        self.online_defrag.request_mut().expect("only requests cause a rewrite").is_rewriting =
-            true;
+        self.schedule_rewrite_step();
         Ok(())
     }
 
-    /// Copies the next rows, if the file is being rewritten.
+    fn schedule_rewrite_step(&mut self) {
+        let request = self.online_defrag.request_mut().expect("only requests cause a rewrite");
+        request.next_rewrite_step_at = Some(self.clock.now() + REWRITE_PAUSE);
+    }
+
+    /// Copies the next rows, if the file is being rewritten and a step is due.
     pub(super) fn run_rewrite_step(&mut self) -> Result<(), CommitterError> {
-        if !self.online_defrag.is_rewriting() {
+        if self.online_defrag.next_rewrite_step_at().is_none_or(|due| due > self.clock.now()) {
             return Ok(());
         }
 
-        let syncs = &self.stats.wal_fsync;
-        let mean_sync_secs = syncs.sum() / syncs.counts().iter().sum::<u64>().max(1) as f64;
-        let step_bytes = ((mean_sync_secs * REWRITE_BYTES_PER_SYNC_SECOND) as u64)
+        let free_bytes_min =
+            self.online_defrag.request_mut().map_or(0, |request| request.free_bytes_min);
+        if self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| stats.free < free_bytes_min) {
+            self.backend.cancel_rewrite();
+            return self.handle_failed_rewrite("the log needs the remaining disk space");
+        }
+
+        let sync_secs = self.stats.wal_fsync.median_lower_bound();
+        let step_bytes = ((sync_secs * REWRITE_BYTES_PER_SYNC_SECOND) as u64)
             .clamp(REWRITE_STEP_BYTES_MIN, REWRITE_STEP_BYTES_MAX);
         match self.backend.advance_rewrite(self.hooks.tune(Tunable::DefragSliceBytes, step_bytes)) {
-            Ok(false) => {}
+            Ok(false) => self.schedule_rewrite_step(),
             Ok(true) => {
                 // Replace the published view, which would keep the old file open.
                 (self.publish_view)();

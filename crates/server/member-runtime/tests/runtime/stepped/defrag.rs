@@ -78,6 +78,29 @@ fn defragment_after_compaction_is_not_merged_with_running_defragment() {
 }
 
 #[test]
+fn defragment_continues_in_place_when_disk_space_becomes_short() {
+    let (mut cluster, leader) = start_bloated_cluster();
+    compact(&mut cluster, leader);
+    let handle = cluster.handle(leader);
+    let lineage = handle.backend().lineage();
+    let mut defrag = pin!(handle.defragment());
+    cluster.run_until("the rewrite starts", |cluster| {
+        assert_eq!(cluster.poll(defrag.as_mut()), None);
+        handle.stats().defrag_inflight.get() == 1
+    });
+
+    let disk = cluster.nodes[leader].disk.clone();
+    disk.set_capacity(Some(disk.used_bytes() + (200 << 20)));
+    cluster.block_on(defrag).expect("defragmentation succeeds");
+    assert!(handle.backend().size() < 1 << 20);
+    assert_eq!(handle.backend().lineage(), lineage, "the file was replaced");
+
+    disk.set_capacity(None);
+    cluster.block_on(handle.defragment()).expect("defragmentation succeeds");
+    assert_ne!(handle.backend().lineage(), lineage, "the file was not rewritten");
+}
+
+#[test]
 fn defragment_succeeds_without_quorum() {
     let (mut cluster, leader) = start_bloated_cluster();
     let follower = (leader + 1) % 3;
