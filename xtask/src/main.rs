@@ -38,8 +38,6 @@ enum Task {
         #[arg(long)]
         check: bool,
     },
-    /// Build `etcd` with profile-guided optimization.
-    Pgo,
     /// Build static Linux binaries, with debug symbols in separate files.
     Programs(PackageFlags),
     /// Build an OCI image with etcd, etcdctl, etcdutl and the operator.
@@ -79,7 +77,6 @@ fn main() -> ExitCode {
         }
         Task::Test(TestSuiteArgs { packages: true, .. }) => suites::run_package_tests(),
         Task::Test(_) => suites::run_all(),
-        Task::Pgo => packages::build_with_pgo(),
         Task::Programs(flags) => packages::build_binaries(&flags),
         Task::Image(flags) => packages::build_image(&flags),
         Task::Deb(flags) => packages::build_debs(&flags),

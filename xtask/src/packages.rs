@@ -9,7 +9,6 @@ mod deb;
 mod dependencies;
 mod image;
 mod man_pages;
-mod pgo;
 mod release;
 mod staging;
 
@@ -39,9 +38,6 @@ pub(crate) struct PackageFlags {
     /// Use the static binaries in this directory instead of building them.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Use this binary as etcd, for example the output of `cargo xtask pgo`.
-    #[arg(long, value_name = "FILE")]
-    etcd: Option<PathBuf>,
     /// Output directory (default: target/packages). A release goes in its `release` subdirectory.
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
@@ -167,13 +163,6 @@ pub(crate) fn build_for_tests() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Implements `cargo xtask pgo`.
-pub(crate) fn build_with_pgo() -> anyhow::Result<()> {
-    let binary = pgo::build(&target_directory()?)?;
-    eprintln!("{}", binary.display());
-    Ok(())
-}
-
 impl PackageFlags {
     /// Prepares the binaries for each `--arch`, or for `default_archs` if the flag is absent.
     fn build(&self, default_archs: &[Arch]) -> anyhow::Result<Vec<ArchBuild>> {
@@ -211,11 +200,7 @@ impl ArchBuild {
 
         let staging = StagingDir::new(binaries_dir.clone())?;
         for name in BINARIES {
-            let binary = match &flags.etcd {
-                Some(path) if name == "etcd" => path.clone(),
-                _ => unstripped_dir.join(name),
-            };
-            binaries::strip(&binary, name, arch, &staging)?;
+            binaries::strip(&unstripped_dir.join(name), name, arch, &staging)?;
         }
 
         let dependencies = Dependencies::find(arch)?;

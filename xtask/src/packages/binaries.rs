@@ -20,22 +20,18 @@ pub(super) const CARGO_PACKAGE_FLAGS: [&str; 4] =
 
 /// Builds the binaries with the given Cargo profile and returns their directory.
 pub(super) fn build(arch: Arch, profile: &str, target_dir: &Path) -> anyhow::Result<PathBuf> {
-    let mut cargo = static_build_command(arch, target_dir, &[])?;
+    let mut cargo = static_build_command(arch, target_dir)?;
     run_tool(
         cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS).envs(cross_compile_env(arch)?),
     )?;
     Ok(target_dir.join(arch.rust_target()).join(if profile == "dev" { "debug" } else { profile }))
 }
 
-/// Returns a `cargo build` command that links statically and passes `flags` to rustc. This
-/// overrides `rustflags` in Cargo's configuration, so any other flags must come from `RUSTFLAGS`.
+/// Returns a `cargo build` command that links statically. This overrides `rustflags` in Cargo's
+/// configuration, so any other flags must come from `RUSTFLAGS`.
 ///
 /// The build is reproducible: the binaries contain neither local paths nor timestamps.
-pub(super) fn static_build_command(
-    arch: Arch,
-    target_dir: &Path,
-    flags: &[&str],
-) -> anyhow::Result<Command> {
+fn static_build_command(arch: Arch, target_dir: &Path) -> anyhow::Result<Command> {
     let cargo_home = std::env::var_os("CARGO_HOME")
         .map(PathBuf::from)
         .or_else(|| Some(std::env::home_dir()?.join(".cargo")))
@@ -54,7 +50,6 @@ pub(super) fn static_build_command(
     let mut rustflags: Vec<String> =
         env_or_empty("RUSTFLAGS").split_whitespace().map(str::to_owned).collect();
     rustflags.push("-Ctarget-feature=+crt-static".to_owned());
-    rustflags.extend(flags.iter().map(|flag| (*flag).to_owned()));
     rustflags
         .extend(path_remappings.iter().map(|remapping| format!("--remap-path-prefix={remapping}")));
     let c_flags =
