@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser as _;
+use measure::conditions::{self, verification};
 use measure::loads::KeySpace;
 use measure::report::{WorkloadComparison, print_line};
 use measure::stats::{PerSide, Side};
@@ -149,10 +150,16 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<()> {
             let defaults = ScenarioDefaults { rounds: 2, ..MINIMAL_DEFAULTS };
             login::run_benchmark(&prepare_comparison(servers, defaults)?, *jwt).await
         }
+        BenchCommand::VerifyConditions { conditions, dir } => {
+            let limits = conditions.limits().context("there are no limits to verify")?;
+            print_line(&verification::verify(&limits, dir)?);
+            Ok(())
+        }
     }
 }
 
-/// Combines the command line with a scenario's defaults, and creates the working directory.
+/// Combines the command line with a scenario's defaults, creates the working directory, and
+/// establishes the conditions.
 fn prepare_comparison(
     args: &ServerArgs,
     defaults: ScenarioDefaults,
@@ -169,6 +176,7 @@ fn prepare_comparison(
         },
         skips_reference: args.alone,
         directory: args.dir.clone(),
+        conditions: args.conditions,
         ports: servers::ServerPorts::allocate(),
         rounds: args.rounds.unwrap_or(defaults.rounds).into(),
         key_count: args.size.keys.unwrap_or(defaults.key_count),
@@ -179,6 +187,11 @@ fn prepare_comparison(
 
     std::fs::create_dir_all(&config.directory)
         .with_context(|| config.directory.display().to_string())?;
+    let observations = conditions::establish(config.conditions, &config.directory)
+        .with_context(|| format!("--conditions {}", config.conditions))?;
+    if let Some(observations) = observations {
+        print_line(&format!("# {} conditions, as measured: {observations}", config.conditions));
+    }
     Ok(config)
 }
 
@@ -394,8 +407,11 @@ async fn run_against_existing_server(args: &RunArgs) -> anyhow::Result<()> {
     }
     let pinned_revision = loads::fetch_revision(&endpoint).await?;
 
-    let target =
-        runner::LoadTarget { endpoints: vec![endpoint], pids: vec![args.pid], leader_pid: None };
+    let target = runner::LoadTarget {
+        endpoints: vec![endpoint],
+        pids: vec![args.pid],
+        ..Default::default()
+    };
     let mut comparisons = Vec::new();
     for workload in workloads {
         let plan = runner::WorkloadPlan {

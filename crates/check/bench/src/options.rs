@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, value_parser};
 
+use crate::measure::conditions::limits::Conditions;
 use crate::scenarios::scale::ScalePhase;
 
 const ROWS_HELP: &str = "\
@@ -128,6 +129,9 @@ pub(crate) enum BenchCommand {
         #[arg(long)]
         jwt: bool,
     },
+    /// Check that the limits apply to this process. `bench` starts this command like a member.
+    #[command(hide = true)]
+    VerifyConditions { conditions: Conditions, dir: PathBuf },
 }
 
 /// The two servers to compare, and the benchmark's size. The defaults depend on the subcommand.
@@ -151,6 +155,9 @@ pub(crate) struct ServerArgs {
     /// Directory for the servers' data and logs.
     #[arg(long)]
     pub(crate) dir: PathBuf,
+    /// Limits for the disk, CPU and peer network of each member. Limits require root.
+    #[arg(long, default_value = "local")]
+    pub(crate) conditions: Conditions,
     /// How many times the benchmark runs on each server.
     #[arg(long, value_parser = value_parser!(u16).range(1..))]
     pub(crate) rounds: Option<u16>,

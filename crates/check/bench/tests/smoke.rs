@@ -5,7 +5,7 @@ mod servers;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use mainstay_testing::{UpstreamBinary, find_upstream_binary};
+use mainstay_testing::{UpstreamBinary, find_tool, find_upstream_binary, report_missing};
 use servers::{TestDirectory, mainstay_binary};
 
 /// A value for `--rows` that covers every kind of workload, in both open and closed loops.
@@ -166,6 +166,22 @@ fn cluster_benchmark_runs_kube_workload_and_reports_thread_costs() {
         assert!(output_contains(expected_text), "{expected_text}: {lines:#?}");
     }
     assert!(!output_contains("| theirs |"), "{lines:#?}");
+}
+
+#[test]
+#[ignore = "soak: measures rates, and needs cgroups and a temporary directory on a block device"]
+fn small_conditions_delay_puts_by_sync_and_round_trips() {
+    if !rustix::process::geteuid().is_root() {
+        return report_missing("root", "run the tests as root");
+    }
+    if find_tool("ip").is_none() {
+        return;
+    }
+
+    let args = ["--conditions", "small", "--rows", "put@1", "--keys", "10"];
+    let rows = parse_table(&stdout_lines(&run_mainstay_only("cluster", &args)));
+    let (p99_ms, _) = rows[0][P99_COLUMN].split_once(" / ").unwrap();
+    assert!(p99_ms.parse::<f64>().unwrap() >= 10.0, "{rows:?}");
 }
 
 #[test]

@@ -1,10 +1,7 @@
 //! Reads per-process and system-wide statistics from the kernel.
 
 use std::fs;
-use std::os::linux::fs::MetadataExt as _;
-use std::path::Path;
 
-use nix::sys::stat::{major, minor};
 use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
@@ -52,24 +49,6 @@ pub(crate) fn read_total_stats(pids: &[u32]) -> ProcessStats {
     })
 }
 
-/// Returns the bytes that all processes have written since boot to the disk containing `directory`,
-/// or 0 if the disk is unknown.
-///
-/// This is more accurate than the per-process counter, which counts whole page cache folios even if
-/// only a few bytes changed.
-pub(crate) fn disk_bytes_written(directory: &Path) -> u64 {
-    let Ok(metadata) = fs::metadata(directory) else { return 0 };
-    let major = major(metadata.st_dev());
-    let minor = minor(metadata.st_dev());
-    let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"));
-    parse_sectors_written(&stat.unwrap_or_default()) * 512
-}
-
-/// Extracts the number of written sectors, the seventh field of a block device's `stat` file.
-fn parse_sectors_written(stat: &str) -> u64 {
-    stat.split_whitespace().nth(6).and_then(|sectors| sectors.parse().ok()).unwrap_or(0)
-}
-
 /// Reads the CPU clock of a process in nanoseconds. `/proc/PID/stat` only has ticks of 10 ms.
 fn cpu_ns(pid: u32) -> u64 {
     let clock =
@@ -112,14 +91,6 @@ mod tests {
         let stats = read_stats(std::process::id());
         assert!(stats.cpu_ns > 0);
         assert!(stats.rss_anon > 0 && stats.rss >= stats.rss_anon && stats.rss_peak >= stats.rss);
-    }
-
-    #[test]
-    fn written_sectors_are_parsed_from_block_device_stat_file() {
-        let stat =
-            "  713305    42828 26361970  1126709  1972094   287452 154974216  1902453  1 2 3\n";
-        assert_eq!(parse_sectors_written(stat), 154_974_216);
-        assert_eq!(parse_sectors_written(""), 0);
     }
 
     #[test]

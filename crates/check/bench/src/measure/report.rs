@@ -101,7 +101,7 @@ pub(crate) fn print_result(name: &str, workload: &Workload, result: &WorkloadRes
     print_line(&format!(
         "{name:6} {:30} {:>8.0}/s p50 {:>7.3} p99 {:>7.3} p99.9 {:>7.3} max {:>7.3} ms, CPU \
          {:>7.1} us (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), {:.1} \
-         MB written{}{error_suffix}",
+         MB written, {:.0} disk ops/1000{}{error_suffix}",
         workload.to_string(),
         result.ops_per_second,
         result.p50_ms,
@@ -115,6 +115,7 @@ pub(crate) fn print_result(name: &str, workload: &Workload, result: &WorkloadRes
         result.rss_mb,
         result.rss_anon_mb,
         result.written_mb,
+        result.disk_operations,
         result.note,
     ));
 }
@@ -131,7 +132,7 @@ pub(crate) fn format_tables(comparisons: &[WorkloadComparison]) -> Vec<String> {
 
     let header = "row | CPU us/op ours / theirs | ratio | spread % | p50 ms | ratio | p99 ms | \
         ratio | spread % | p99.9 ms | ratio | ops/s | ratio | switches/op | RSS MB | anon MB | \
-        written B/op | client CPU us/op | others' CPU % | errors";
+        written B/op | disk ops/1000 ops | client CPU us/op | others' CPU % | errors";
     let mut output =
         format_markdown_table(header, load_rows.into_iter().map(format_load_row).collect());
 
@@ -237,6 +238,7 @@ fn format_load_row(comparison: &WorkloadComparison) -> String {
         format_both_sides(comparison.medians(|result| result.rss_mb), 0),
         format_both_sides(comparison.medians(|result| result.rss_anon_mb), 0),
         format_both_sides(bytes_per_op, 0),
+        format_both_sides(comparison.medians(|result| result.disk_operations), 0),
         format_both_sides(comparison.medians(|result| result.client_cpu_us), 1),
         format_both_sides(comparison.medians(|result| result.other_cpu_percent), 0),
         format!("{} / {}", error_counts.mainstay, error_counts.reference),

@@ -1,12 +1,13 @@
 //! Runs a workload, and measures latency, CPU time and memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use tokio::time::Instant;
 
+use crate::measure::disk_usage::{DiskCounter, DiskUsage};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
 use crate::measure::kube::{KubeClient, KubeObjects, KubeWatches};
 use crate::measure::loads::{KeySpace, LoadClient, LoadKind, RequestGenerator};
@@ -58,6 +59,8 @@ pub(crate) struct WorkloadResult {
     /// Like `rss_mb`, but excluding file-backed pages.
     pub(crate) rss_anon_mb: f64,
     pub(crate) written_mb: f64,
+    /// Disk reads and writes per 1,000 operations.
+    pub(crate) disk_operations: f64,
     pub(crate) error_count: u64,
     pub(crate) last_error: String,
 }
@@ -144,6 +147,7 @@ impl MeasurementWindow {
             std::thread::available_parallelism().map_or(1.0, |count| count.get() as f64);
         let other_cpu_ns = busy_ns - server_cpu_ns - client_cpu_ns;
         let ns_per_percent = seconds * cpu_count * 1e7;
+        let disk_usage = end.disk.since(start.disk);
 
         WorkloadResult {
             ops_per_second: stats.completed_count as f64 / seconds,
@@ -162,6 +166,7 @@ impl MeasurementWindow {
             rss_anon_mb: end.server.rss_anon as f64 / MB,
             written_mb: end.server.written_bytes.saturating_sub(start.server.written_bytes) as f64
                 / MB,
+            disk_operations: disk_usage.operations as f64 * 1e3 / operations,
             error_count: stats.error_count,
             last_error: stats.last_error.clone(),
         }
@@ -180,6 +185,7 @@ pub(crate) struct WindowResourceCounters {
 pub(crate) struct ResourceCounters {
     server: ProcessStats,
     client: ProcessStats,
+    disk: DiskUsage,
     busy_ns: u64,
     threads: ThreadSnapshot,
 }
@@ -196,6 +202,7 @@ impl ResourceCounters {
         ResourceCounters {
             server: process::read_total_stats(&target.pids),
             client: process::read_stats(std::process::id()),
+            disk: DiskUsage::read_total(&target.disk_counters),
             busy_ns: process::machine_busy_ns(),
             threads: read_threads_task.await.expect("reading threads does not panic"),
         }
@@ -203,7 +210,7 @@ impl ResourceCounters {
 }
 
 /// The server, or the members of a cluster, that a workload runs against.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct LoadTarget {
     /// Endpoints over which the connections are spread.
     pub(crate) endpoints: Vec<Endpoint>,
@@ -211,6 +218,8 @@ pub(crate) struct LoadTarget {
     pub(crate) pids: Vec<u32>,
     /// The leader's process ID, if the target is a cluster.
     pub(crate) leader_pid: Option<u32>,
+    /// A set, because members without limits share the counter of their disk.
+    pub(crate) disk_counters: BTreeSet<DiskCounter>,
 }
 
 impl LoadTarget {

@@ -14,6 +14,8 @@ use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::measure::conditions::limits::Conditions;
+use crate::measure::conditions::{self, MemberSandbox, network};
 use crate::measure::grpc_client::{Connection, Endpoint, encode_message};
 use crate::measure::runner::LoadTarget;
 
@@ -84,6 +86,8 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A running server. Dropping it kills the process.
 pub(crate) struct ServerProcess {
     process: EtcdProcess,
+    /// Declared after `process`, so that it is dropped after the process has exited.
+    sandbox: MemberSandbox,
     pub(crate) endpoint: Endpoint,
 }
 
@@ -127,6 +131,9 @@ pub(crate) struct ServerSpec<'a> {
     pub(crate) name: &'a str,
     pub(crate) binary: &'a Path,
     pub(crate) data_dir: PathBuf,
+    /// An existing directory on the disk that holds the data.
+    pub(crate) disk: PathBuf,
+    pub(crate) conditions: Conditions,
     pub(crate) ports: ServerPorts,
     pub(crate) certificates: Option<&'a Certificates>,
     pub(crate) host: ServerHost<'a>,
@@ -149,6 +156,14 @@ impl ServerHost<'_> {
             ServerHost::Loopback => "127.0.0.1".to_owned(),
             ServerHost::Simulated { hosts, index } => hosts.address(index),
         }
+    }
+
+    /// Returns the address at which other members reach a peer listener on this host.
+    pub(crate) fn peer_address(&self, conditions: Conditions, port: u16) -> String {
+        if matches!(self, ServerHost::Loopback) && conditions.limits().is_some() {
+            return format!("{}:{port}", network::DELAYED_ADDRESS);
+        }
+        format!("{}:{port}", self.address())
     }
 
     fn command(&self, binary: &Path) -> Command {
@@ -175,7 +190,7 @@ impl ServerSpec<'_> {
 
     /// Returns the address of the peer listener.
     pub(crate) fn peer_address(&self) -> String {
-        format!("{}:{}", self.host.address(), self.ports.peer)
+        self.host.peer_address(self.conditions, self.ports.peer)
     }
 }
 
@@ -199,15 +214,26 @@ impl ServerProcess {
         spec: &ServerSpec<'_>,
         cgroup: &MemoryCgroup,
     ) -> anyhow::Result<ServerProcess> {
+        conditions::ensure_memory_cgroup_is_allowed(spec.conditions)?;
         ServerProcess::spawn_with(spec, cgroup.command(spec.binary))
     }
 
-    fn spawn_with(spec: &ServerSpec<'_>, mut command: Command) -> anyhow::Result<ServerProcess> {
+    fn spawn_with(spec: &ServerSpec<'_>, command: Command) -> anyhow::Result<ServerProcess> {
+        let sandbox = MemberSandbox::new(spec.conditions, &spec.disk)?;
+        if let ServerHost::Simulated { hosts, index } = spec.host
+            && spec.conditions.limits().is_some()
+        {
+            for (_, peer_address) in &spec.peers {
+                network::delay_link(hosts, index, peer_address)?;
+            }
+        }
+
         let scheme = if spec.certificates.is_some() { "https" } else { "http" };
         let address = format!("{}:{}", spec.host.address(), spec.ports.client);
         let client_url = format!("{scheme}://{address}");
         let peer_url = format!("http://{}", spec.peer_address());
 
+        let mut command = sandbox.wrap(command);
         command
             .args(MemberFlags::new(spec.name, &spec.data_dir, &client_url, &peer_url).to_args())
             .arg(format!("--initial-cluster={}", spec.initial_cluster()))
@@ -215,10 +241,10 @@ impl ServerProcess {
             .args(spec.certificates.map(Certificates::server_flags).unwrap_or_default())
             .arg(format!("--quota-backend-bytes={QUOTA_BYTES}"))
             .args(&spec.flags);
-        let process = spawn_with_empty_log(command, &spec.log_path())?;
+        let process = sandbox.spawn(|| spawn_with_empty_log(command, &spec.log_path()))?;
 
         let tls = spec.certificates.map(|certificates| Arc::clone(&certificates.client_config));
-        Ok(ServerProcess { process, endpoint: Endpoint { address, tls } })
+        Ok(ServerProcess { process, sandbox, endpoint: Endpoint { address, tls } })
     }
 
     /// Starts `binary` as a gRPC proxy in front of this server, and waits until it is ready.
@@ -237,7 +263,8 @@ impl ServerProcess {
             .arg(format!("--endpoints={}", self.endpoint.address));
         let process = spawn_with_empty_log(command, log_path)?;
 
-        let proxy = ServerProcess { process, endpoint: Endpoint { address, tls: None } };
+        let sandbox = MemberSandbox::default();
+        let proxy = ServerProcess { process, sandbox, endpoint: Endpoint { address, tls: None } };
         proxy.wait_ready(Instant::now()).await?;
         Ok(proxy)
     }
@@ -288,6 +315,7 @@ impl ServerProcess {
             endpoints: vec![self.endpoint.clone()],
             pids: vec![self.pid()],
             leader_pid: None,
+            disk_counters: self.sandbox.disk_counter.iter().cloned().collect(),
         }
     }
 
@@ -298,7 +326,7 @@ impl ServerProcess {
     /// Blocks until the process exits, and starts it again without waiting until it is ready.
     pub(crate) fn restart_after_exit(&mut self) -> anyhow::Result<()> {
         self.process.wait_for_exit();
-        Ok(self.process.restart()?)
+        self.sandbox.spawn(|| Ok(self.process.restart()?))
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.

@@ -137,7 +137,7 @@ impl<'a> BenchCluster<'a> {
             None => ServerHost::Loopback,
         };
         let peer_address =
-            |index: usize| format!("{}:{}", member_host(index).address(), ports[index].peer);
+            |index: usize| member_host(index).peer_address(template.conditions, ports[index].peer);
 
         let mut members = Vec::new();
         for (index, name) in MEMBER_NAMES.into_iter().enumerate() {
@@ -152,6 +152,7 @@ impl<'a> BenchCluster<'a> {
                 data_dir: template
                     .data_dir
                     .with_file_name(format!("{}-{name}.etcd", template.name)),
+                disk: disks.get(index).copied().unwrap_or(&template.disk).to_owned(),
                 ports: ports[index],
                 host: member_host(index),
                 peers,
@@ -189,6 +190,9 @@ impl<'a> BenchCluster<'a> {
             endpoints: ordered_servers().map(|server| server.endpoint.clone()).collect(),
             pids: ordered_servers().map(ServerProcess::pid).collect(),
             leader_pid: Some(self.members[leader_index].server.pid()),
+            disk_counters: ordered_servers()
+                .flat_map(|server| server.target().disk_counters)
+                .collect(),
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
+use crate::measure::conditions::limits::Conditions;
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::Endpoint;
 use crate::measure::loads::{KeySpace, fetch_revision};
@@ -28,6 +29,7 @@ pub(crate) struct ComparisonConfig {
     pub(crate) skips_reference: bool,
     /// The parent directory of all data directories, logs and certificates.
     pub(crate) directory: PathBuf,
+    pub(crate) conditions: Conditions,
     pub(crate) ports: ServerPorts,
     /// How many times the scenario runs on each side.
     pub(crate) rounds: usize,
@@ -52,6 +54,8 @@ impl ComparisonConfig {
             name: side.name(),
             binary,
             data_dir: self.directory.join(format!("{}.etcd", side.name())),
+            disk: self.directory.clone(),
+            conditions: self.conditions,
             ports: self.ports,
             certificates,
             host: ServerHost::Loopback,

@@ -423,6 +423,7 @@ async fn run_writer(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::measure::conditions::limits::Conditions;
     use crate::measure::stats::PerSide;
 
     #[test]
@@ -433,6 +434,7 @@ mod tests {
     #[test]
     fn learner_benchmark_appends_user_flags_to_its_own() {
         let config = ComparisonConfig {
+            conditions: Conditions::Local,
             mainstay_binary: "mainstay".into(),
             reference_binary: "upstream".into(),
             flags: PerSide { mainstay: vec!["--a".into()], reference: vec!["--b".into()] },

@@ -16,6 +16,7 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::measure::disk_probe::DiskProbe;
+use crate::measure::disk_usage::disk_bytes_written;
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, GrpcError};
 use crate::measure::metrics::{
@@ -272,9 +273,9 @@ async fn measure_compaction(
 ) -> Result<(), GrpcError> {
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
     let disk_probe = DiskProbe::start(directory)?;
-    let initial_disk_bytes = process::disk_bytes_written(directory);
+    let initial_disk_bytes = disk_bytes_written(directory);
     let net_bytes_written = |elapsed_seconds: f64| {
-        let total_bytes = process::disk_bytes_written(directory) - initial_disk_bytes;
+        let total_bytes = disk_bytes_written(directory) - initial_disk_bytes;
         total_bytes as f64 - baseline_write_rate * elapsed_seconds
     };
 
@@ -320,7 +321,7 @@ async fn measure_baseline(
 ) -> Result<BaselineStats, GrpcError> {
     let mut p999_by_window = Vec::new();
     let mut max_put_ms = 0.0_f64;
-    let initial_disk_bytes = process::disk_bytes_written(directory);
+    let initial_disk_bytes = disk_bytes_written(directory);
     let started_at = Instant::now();
     let disk_probe = DiskProbe::start(directory)?;
 
@@ -332,7 +333,7 @@ async fn measure_baseline(
         max_put_ms = max_put_ms.max(max_latency(&put_samples, span).as_secs_f64() * 1e3);
     }
 
-    let written_bytes = (process::disk_bytes_written(directory) - initial_disk_bytes) as f64;
+    let written_bytes = (disk_bytes_written(directory) - initial_disk_bytes) as f64;
     let disk_samples = disk_probe.stop()?;
     let max_disk_write = max_latency(&disk_samples, TimeSpan::since(started_at));
     let max_p999 = p999_by_window.iter().copied().fold(f64::MIN, f64::max);

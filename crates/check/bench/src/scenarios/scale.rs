@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
+use crate::measure::disk_usage::disk_bytes_written;
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, encode_message};
 use crate::measure::loads::{KeySpace, LoadKind, numbered_key};
@@ -221,7 +222,7 @@ async fn measure_write_amplification(
     run_workload(&server.target(), &plan_for(config.duration / 2)).await?;
 
     let read_process_bytes = || process::read_stats(server.pid()).written_bytes;
-    let read_disk_bytes = || process::disk_bytes_written(&spec.data_dir);
+    let read_disk_bytes = || disk_bytes_written(&spec.data_dir);
     let initial_process_bytes = read_process_bytes();
     let initial_disk_bytes = read_disk_bytes();
 

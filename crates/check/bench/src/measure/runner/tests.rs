@@ -94,8 +94,11 @@ async fn open_loop_measures_latency_from_scheduled_start() {
         warm_up: Duration::ZERO,
         duration: Duration::from_millis(500),
     };
-    let target =
-        LoadTarget { endpoints: vec![endpoint], pids: vec![std::process::id()], leader_pid: None };
+    let target = LoadTarget {
+        endpoints: vec![endpoint],
+        pids: vec![std::process::id()],
+        ..Default::default()
+    };
 
     let load = RunningLoad::start(&target, &plan, &window).await.expect("failed to connect");
     // Requests start once all connections are open, at most this long after the window opens.
