@@ -145,17 +145,18 @@ fn puts_per_fill_txn(value_bytes: usize) -> u64 {
 
 /// Returns the flags for every member. The user's flags come last, so that they take precedence.
 fn member_flags(config: &ComparisonConfig, side: Side) -> Vec<String> {
-    let mut flags = short_raft_log_flags(side);
+    let mut flags = short_raft_log_flags(config, side);
     flags.extend_from_slice(&config.flags[side]);
     flags
 }
 
 /// Returns flags that keep the Raft log so short that a new member needs a snapshot.
-fn short_raft_log_flags(side: Side) -> Vec<String> {
-    let catch_up_flag = match side {
-        Side::Mainstay => "--snapshot-catchup-entries=200",
-        // This is the flag's name in etcd 3.5.
-        Side::Reference => "--experimental-snapshot-catchup-entries=200",
+fn short_raft_log_flags(config: &ComparisonConfig, side: Side) -> Vec<String> {
+    let version = binary_version(config.server_spec(side, None).binary);
+    let catch_up_flag = if version.is_ok_and(|version| version.contains(" 3.5.")) {
+        "--experimental-snapshot-catchup-entries=200"
+    } else {
+        "--snapshot-catchup-entries=200"
     };
     vec!["--snapshot-count=500".to_owned(), catch_up_flag.to_owned()]
 }
@@ -451,7 +452,7 @@ mod tests {
         for (side, user_flag) in [(Side::Mainstay, "--a"), (Side::Reference, "--b")] {
             let mut flags = member_flags(&config, side);
             assert_eq!(flags.pop().as_deref(), Some(user_flag));
-            assert_eq!(flags, short_raft_log_flags(side));
+            assert_eq!(flags, short_raft_log_flags(&config, side));
         }
     }
 }
