@@ -17,6 +17,7 @@ pub(crate) mod request_schedule;
 pub(crate) mod rng;
 pub(crate) mod runner;
 pub(crate) mod servers;
+pub(crate) mod stalls;
 pub(crate) mod stats;
 pub(crate) mod threads;
 pub(crate) mod watch_fanout;

@@ -8,7 +8,7 @@ pub(crate) mod limits;
 pub(crate) mod network;
 pub(crate) mod verification;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ pub(crate) struct MemberSandbox {
     cgroups: Option<MemberCgroups>,
     sync_delay: Option<Duration>,
     pub(crate) disk_counter: Option<DiskCounter>,
+    /// The sysfs directory of the member's disk.
+    pub(crate) device: Option<PathBuf>,
 }
 
 impl MemberSandbox {
@@ -52,8 +54,8 @@ impl MemberSandbox {
     pub(crate) fn new(conditions: Conditions, directory: &Path) -> anyhow::Result<MemberSandbox> {
         let device = find_device(directory);
         let Some(limits) = conditions.limits() else {
-            let disk_counter = device.map(DiskCounter::Device);
-            return Ok(MemberSandbox { disk_counter, ..MemberSandbox::default() });
+            let disk_counter = device.clone().map(DiskCounter::Device);
+            return Ok(MemberSandbox { disk_counter, device, ..MemberSandbox::default() });
         };
 
         let device = device.with_context(|| {
@@ -64,6 +66,7 @@ impl MemberSandbox {
             cgroups: Some(cgroups),
             sync_delay: Some(limits.sync_delay),
             disk_counter: Some(disk_counter),
+            device: Some(device),
         })
     }
 

@@ -99,15 +99,16 @@ pub(crate) fn print_result(name: &str, workload: &Workload, result: &WorkloadRes
         error_count => format!(" {error_count} ERRORS: {}", result.last_error),
     };
     print_line(&format!(
-        "{name:6} {:30} {:>8.0}/s p50 {:>7.3} p99 {:>7.3} p99.9 {:>7.3} max {:>7.3} ms, CPU \
-         {:>7.1} us (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), {:.1} \
-         MB written, {:.0} disk ops/1000{}{error_suffix}",
+        "{name:6} {:30} {:>8.0}/s p50 {:>7.3} p99 {:>7.3} p99.9 {:>7.3} max {:>7.3} ms ({}), \
+         CPU {:>7.1} us (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), \
+         {:.1} MB written, {:.0} disk ops/1000{}{error_suffix}",
         workload.to_string(),
         result.ops_per_second,
         result.p50_ms,
         result.p99_ms,
         result.p999_ms,
         result.max_ms,
+        result.stalls,
         result.cpu_us,
         result.client_cpu_us,
         workload.total_connection_count(),

@@ -1,6 +1,7 @@
 //! Runs a workload, and measures latency, CPU time and memory.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use crate::measure::kube::{KubeClient, KubeObjects, KubeWatches};
 use crate::measure::loads::{KeySpace, LoadClient, LoadKind, RequestGenerator};
 use crate::measure::process::{self, MB, ProcessStats};
 use crate::measure::request_schedule::RequestSchedule;
+use crate::measure::stalls::{MachineStalls, StallMonitor};
 use crate::measure::threads::{ThreadCost, ThreadGroup, ThreadSnapshot};
 use crate::measure::watch_fanout;
 use crate::measure::workloads::{BACKGROUND_PUTS_PER_SECOND, Pacing, Workload};
@@ -42,6 +44,7 @@ pub(crate) struct WorkloadResult {
     pub(crate) p99_ms: f64,
     pub(crate) p999_ms: f64,
     pub(crate) max_ms: f64,
+    pub(crate) stalls: MachineStalls,
     /// CPU time of the server per operation, in microseconds.
     pub(crate) cpu_us: f64,
     /// Voluntary context switches of the server per operation.
@@ -116,9 +119,15 @@ impl MeasurementWindow {
     /// Waits for the window to open and to close, and reads the resource usage at both times.
     pub(crate) async fn sample_counters(&self, target: &LoadTarget) -> WindowResourceCounters {
         tokio::time::sleep_until(self.start).await;
+        let stall_monitor = StallMonitor::start(target.device.clone());
         let start_counters = ResourceCounters::read(target).await;
         tokio::time::sleep_until(self.end).await;
-        WindowResourceCounters { start: start_counters, end: ResourceCounters::read(target).await }
+        let end_counters = ResourceCounters::read(target).await;
+        WindowResourceCounters {
+            start: start_counters,
+            end: end_counters,
+            stalls: stall_monitor.stop(),
+        }
     }
 
     /// Computes the results from the counters at both ends of the window.
@@ -134,7 +143,7 @@ impl MeasurementWindow {
         operations: f64,
         counters: &WindowResourceCounters,
     ) -> WorkloadResult {
-        let WindowResourceCounters { start, end } = counters;
+        let WindowResourceCounters { start, end, stalls } = counters;
         let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         let thread_costs = end.threads.costs_since(&start.threads, operations);
         let quantile_ms = |quantile| stats.latency.value_at_quantile(quantile) as f64 / 1e6;
@@ -156,6 +165,7 @@ impl MeasurementWindow {
             p99_ms: quantile_ms(0.99),
             p999_ms: quantile_ms(0.999),
             max_ms: stats.latency.max() as f64 / 1e6,
+            stalls: *stalls,
             cpu_us: server_cpu_ns / 1e3 / operations,
             context_switches: thread_costs.values().map(|cost| cost.context_switches).sum(),
             threads: thread_costs,
@@ -178,6 +188,7 @@ impl MeasurementWindow {
 pub(crate) struct WindowResourceCounters {
     start: ResourceCounters,
     end: ResourceCounters,
+    stalls: MachineStalls,
 }
 
 /// A snapshot of the resource usage of the server, this process and the whole machine.
@@ -220,6 +231,8 @@ pub(crate) struct LoadTarget {
     pub(crate) leader_pid: Option<u32>,
     /// A set, because members without limits share the counter of their disk.
     pub(crate) disk_counters: BTreeSet<DiskCounter>,
+    /// The sysfs directory of the servers' disk, if it is known.
+    pub(crate) device: Option<PathBuf>,
 }
 
 impl LoadTarget {

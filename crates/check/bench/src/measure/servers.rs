@@ -315,6 +315,7 @@ impl ServerProcess {
             endpoints: vec![self.endpoint.clone()],
             pids: vec![self.pid()],
             leader_pid: None,
+            device: self.sandbox.device.clone(),
             disk_counters: self.sandbox.disk_counter.iter().cloned().collect(),
         }
     }

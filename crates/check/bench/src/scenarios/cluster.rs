@@ -190,6 +190,7 @@ impl<'a> BenchCluster<'a> {
             endpoints: ordered_servers().map(|server| server.endpoint.clone()).collect(),
             pids: ordered_servers().map(ServerProcess::pid).collect(),
             leader_pid: Some(self.members[leader_index].server.pid()),
+            device: self.members[leader_index].server.target().device,
             disk_counters: ordered_servers()
                 .flat_map(|server| server.target().disk_counters)
                 .collect(),

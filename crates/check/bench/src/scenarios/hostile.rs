@@ -27,6 +27,7 @@ use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
 use crate::measure::servers::{Certificates, ServerProcess, ServerSpec, remove_data_dir};
+use crate::measure::stalls::{MachineStalls, StallMonitor};
 use crate::measure::stats::{PerSide, run_order};
 use crate::scenarios::compare::ComparisonConfig;
 use attacks::{ATTACKS, Attack, AttackCase, AttackCounters, AttackPlan};
@@ -51,6 +52,8 @@ const RSS_GROWTH_MB_MAX: f64 = 64.0 * 1024.0 * 1024.0 / MB;
 struct AttackResult {
     baseline_latencies: Histogram<u64>,
     attack_latencies: Histogram<u64>,
+    /// The longest stalls before and during the attack.
+    stalls: MachineStalls,
     failed_requests: u64,
     /// The server's peak RSS during the attack, minus its RSS before.
     rss_growth_bytes: u64,
@@ -103,10 +106,13 @@ pub(crate) async fn run_benchmark(
             let AttackTableCells { latency, rss_growth } = result.format_cells(attack);
             print_line(&format!(
                 "{:6} {name:20} p99 {latency}, RSS + {rss_growth} MB; {} connections, {} closed by \
-                 the server",
+                 the server; max {:.0}, {:.0} ms ({})",
                 side.name(),
                 result.opened_connections,
                 result.closed_connections,
+                quantile_ms(&result.baseline_latencies, 1.0),
+                quantile_ms(&result.attack_latencies, 1.0),
+                result.stalls,
             ));
 
             let merged_result = &mut results_by_side[side];
@@ -138,6 +144,10 @@ impl AttackResult {
         AttackResult {
             baseline_latencies: self.baseline_latencies + other.baseline_latencies,
             attack_latencies: self.attack_latencies + other.attack_latencies,
+            stalls: MachineStalls {
+                cpu_ms: self.stalls.cpu_ms.max(other.stalls.cpu_ms),
+                disk_ms: self.stalls.disk_ms.max(other.stalls.disk_ms),
+            },
             failed_requests: self.failed_requests + other.failed_requests,
             rss_growth_bytes: self.rss_growth_bytes.max(other.rss_growth_bytes),
             opened_connections: self.opened_connections + other.opened_connections,
@@ -146,9 +156,8 @@ impl AttackResult {
     }
 
     fn format_cells(&self, attack: Attack) -> AttackTableCells {
-        let p99_ms = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) as f64 / 1e6;
-        let baseline_ms = p99_ms(&self.baseline_latencies);
-        let attack_ms = p99_ms(&self.attack_latencies);
+        let baseline_ms = quantile_ms(&self.baseline_latencies, 0.99);
+        let attack_ms = quantile_ms(&self.attack_latencies, 0.99);
         let ratio = attack_ms / baseline_ms;
 
         let verdict_suffix = |meets_target: bool| if meets_target { "" } else { " MISSED" };
@@ -191,6 +200,7 @@ async fn run_attack(
     )
     .await;
 
+    let stall_monitor = StallMonitor::start(server.target().device);
     let mut baseline_latencies = Vec::new();
     let mut attack_latencies = Vec::new();
     run_healthy_client(
@@ -234,6 +244,7 @@ async fn run_attack(
         ),
         rss_sampler
     );
+    let stalls = stall_monitor.stop();
     attacker_thread.join().map_err(|_| anyhow!("the attacker thread panicked"))??;
 
     server.ensure_running()?;
@@ -243,11 +254,16 @@ async fn run_attack(
     Ok(AttackResult {
         baseline_latencies: build_histogram(&baseline_latencies),
         attack_latencies: build_histogram(&attack_latencies),
+        stalls,
         failed_requests,
         rss_growth_bytes: peak_rss.saturating_sub(rss_before),
         opened_connections: counters.opened_connections.load(Ordering::Relaxed),
         closed_connections: counters.closed_connections.load(Ordering::Relaxed),
     })
+}
+
+fn quantile_ms(latencies: &Histogram<u64>, quantile: f64) -> f64 {
+    latencies.value_at_quantile(quantile) as f64 / 1e6
 }
 
 fn build_histogram(latencies: &[Duration]) -> Histogram<u64> {

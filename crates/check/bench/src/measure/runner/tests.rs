@@ -46,7 +46,11 @@ fn cpu_time_is_reported_per_operation() {
     end_counters.client.cpu_ns = 20_000;
     end_counters.server.written_bytes = 3_000_000;
 
-    let counters = WindowResourceCounters { start: ResourceCounters::default(), end: end_counters };
+    let counters = WindowResourceCounters {
+        start: ResourceCounters::default(),
+        end: end_counters,
+        ..Default::default()
+    };
     let result = window.summarize(&counters);
     assert_eq!((result.cpu_us, result.client_cpu_us, result.written_mb), (50.0, 2.0, 3.0));
 }
