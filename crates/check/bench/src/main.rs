@@ -17,10 +17,11 @@
 //! # Where to start reading
 //!
 //! [`dispatch`] maps each subcommand to one of the [`scenarios`], of which [`compare`] is the
-//! simplest. [`runner`] measures a single workload.
+//! simplest. [`runner`] measures a single workload. [`publish`] generates the performance page.
 
 mod measure;
 mod options;
+mod publish;
 mod scenarios;
 
 use std::process::ExitCode;
@@ -29,16 +30,17 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser as _;
 use measure::conditions::{self, verification};
+use measure::figures::Figures;
 use measure::loads::KeySpace;
 use measure::report::{WorkloadComparison, print_line};
 use measure::stats::{PerSide, Side};
 use measure::workloads::Workload;
-use measure::{charts, fill, grpc_client, loads, process, report, runner, servers, workloads};
+use measure::{fill, grpc_client, loads, process, report, runner, servers, workloads};
 use options::{BenchCommand, CompareArgs, RunArgs, ServerArgs, TransportArgs, WorkloadArgs};
 use scenarios::compare::ComparisonConfig;
 use scenarios::{
-    archive, big, cluster, compare, failover, faults, hostile, insight, large, learner, leases,
-    login, maintenance, scale, space,
+    archive, big, bulk, cluster, compare, failover, faults, hostile, insight, large, learner,
+    leases, login, maintenance, scale, space,
 };
 
 /// How long each workload is measured unless `--seconds` is given.
@@ -70,15 +72,8 @@ struct TransportTable {
 
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
-    let command = BenchCommand::parse();
-
-    let result = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(Into::into)
-        .and_then(|runtime| runtime.block_on(dispatch(&command)));
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
+    match run_command(&BenchCommand::parse()) {
+        Ok(_) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bench: {error:#}");
             ExitCode::FAILURE
@@ -86,76 +81,87 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the scenario that `command` selects.
-async fn dispatch(command: &BenchCommand) -> anyhow::Result<()> {
+fn run_command(command: &BenchCommand) -> anyhow::Result<Figures> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(dispatch(command))
+}
+
+/// Runs the scenario that `command` selects. The scenarios of the report return their figures.
+#[expect(clippy::too_many_lines, reason = "one short arm per subcommand")]
+async fn dispatch(command: &BenchCommand) -> anyhow::Result<Figures> {
     match command {
-        BenchCommand::Run(args) => run_against_existing_server(args).await,
-        BenchCommand::Compare(args) => run_member_comparison(args).await,
+        BenchCommand::Report(args) => publish::run_report(args, run_command)?,
+        BenchCommand::Run(args) => run_against_existing_server(args).await?,
+        BenchCommand::Compare(args) => return run_member_comparison(args).await,
         BenchCommand::Proxy { servers, workloads } => {
-            run_proxy_comparison(servers, workloads).await
+            run_proxy_comparison(servers, workloads).await?;
         }
-        BenchCommand::Cluster(args) => run_cluster_comparison(args).await,
-        BenchCommand::Big { servers, transports } => run_big_scenario(servers, transports).await,
+        BenchCommand::Cluster(args) => return run_cluster_comparison(args).await,
+        BenchCommand::Big { servers, transports } => run_big_scenario(servers, transports).await?,
+        BenchCommand::Bulk { servers, only } => {
+            let defaults = ScenarioDefaults { rounds: 1, key_count: 300_000, value_bytes: 1_024 };
+            return bulk::run_benchmark(&prepare_comparison(servers, defaults)?, only).await;
+        }
         BenchCommand::Failover { servers, times, fault } => {
             let config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
-            failover::run_benchmark(&config, usize::from(*times), fault.as_deref()).await
+            return failover::run_benchmark(&config, usize::from(*times), fault).await;
         }
         BenchCommand::Faults { servers, only } => {
             let config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
-            faults::run_benchmark(&config, only.as_deref()).await
+            faults::run_benchmark(&config, only.as_deref()).await?;
         }
         BenchCommand::Learner(servers) => {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 262_144, value_bytes: 4_096 };
-            learner::run_benchmark(&prepare_comparison(servers, defaults)?).await
+            learner::run_benchmark(&prepare_comparison(servers, defaults)?).await?;
         }
         BenchCommand::Scale { servers, only } => {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 5_000_000, value_bytes: 256 };
             let mut config = prepare_comparison(servers, defaults)?;
             config.duration = servers.size.seconds.unwrap_or(Duration::from_secs(20));
-            scale::run_benchmark(&config, *only).await
+            scale::run_benchmark(&config, *only).await?;
         }
         BenchCommand::Large { servers, memory_mb } => {
             let defaults =
                 ScenarioDefaults { rounds: 1, key_count: 1_400_000, value_bytes: 10_240 };
             let config = prepare_comparison(servers, defaults)?;
-            large::run_benchmark(&config, memory_mb * 1_000_000).await
+            large::run_benchmark(&config, memory_mb * 1_000_000).await?;
         }
         BenchCommand::Space(servers) => {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 1_000_000, value_bytes: 1_024 };
-            space::run_benchmark(&prepare_comparison(servers, defaults)?).await
+            space::run_benchmark(&prepare_comparison(servers, defaults)?).await?;
         }
         BenchCommand::Chores { servers, only } => {
             let selection = maintenance::TaskSelection::parse(only.as_deref())?;
             let defaults = ScenarioDefaults { rounds: 1, key_count: 1_000_000, value_bytes: 1_024 };
-            maintenance::run_benchmark(&prepare_comparison(servers, defaults)?, &selection).await
+            maintenance::run_benchmark(&prepare_comparison(servers, defaults)?, &selection).await?;
         }
         BenchCommand::Insight { servers, workloads, flood_seconds } => {
-            run_insight_scenario(servers, workloads, Duration::from_secs(*flood_seconds)).await
+            run_insight_scenario(servers, workloads, Duration::from_secs(*flood_seconds)).await?;
         }
         BenchCommand::Archive { servers, workloads, kills } => {
-            run_archive_scenario(servers, workloads, *kills).await
+            run_archive_scenario(servers, workloads, *kills).await?;
         }
         BenchCommand::Hostile { servers, attacks } => {
             let mut config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
             config.duration = servers.size.seconds.unwrap_or(hostile::DEFAULT_DURATION);
-            hostile::run_benchmark(&config, attacks.as_deref()).await
+            return hostile::run_benchmark(&config, attacks.as_deref()).await;
         }
         BenchCommand::Leases(servers) => {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 1_000_000, value_bytes: 1 };
             let mut config = prepare_comparison(servers, defaults)?;
             config.duration = servers.size.seconds.unwrap_or(Duration::from_secs(60));
-            leases::run_benchmark(&config).await
+            leases::run_benchmark(&config).await?;
         }
         BenchCommand::Login { servers, jwt } => {
             let defaults = ScenarioDefaults { rounds: 2, ..MINIMAL_DEFAULTS };
-            login::run_benchmark(&prepare_comparison(servers, defaults)?, *jwt).await
+            login::run_benchmark(&prepare_comparison(servers, defaults)?, *jwt).await?;
         }
         BenchCommand::VerifyConditions { conditions, dir } => {
             let limits = conditions.limits().context("there are no limits to verify")?;
             print_line(&verification::verify(&limits, dir)?);
-            Ok(())
         }
     }
+    Ok(Figures::default())
 }
 
 /// Combines the command line with a scenario's defaults, creates the working directory, and
@@ -200,7 +206,7 @@ fn parse_workloads(args: &WorkloadArgs, default_workloads: &str) -> anyhow::Resu
     Workload::parse_list(args.workloads.as_deref().unwrap_or(default_workloads))
 }
 
-async fn run_member_comparison(args: &CompareArgs) -> anyhow::Result<()> {
+async fn run_member_comparison(args: &CompareArgs) -> anyhow::Result<Figures> {
     let defaults = ScenarioDefaults { rounds: 2, key_count: 100_000, value_bytes: 256 };
     let config = prepare_comparison(&args.servers, defaults)?;
     let workloads = parse_workloads(&args.workloads, workloads::DEFAULT_COMPARE_WORKLOADS)?;
@@ -215,7 +221,7 @@ async fn run_member_comparison(args: &CompareArgs) -> anyhow::Result<()> {
     let methodology = "Closed loops with 1, 4, 64 and 1000 clients use 1, 4, 9 and 30 connections. \
         Open loops use 9. Watch streams share at most 10, and their puts use one more.";
     print_comparisons(&args.workloads, &config, methodology, &transport_results)?;
-    draw_charts(args, "one member", &transport_results)
+    Ok(collect_last_figures(&transport_results))
 }
 
 async fn run_proxy_comparison(
@@ -233,7 +239,7 @@ async fn run_proxy_comparison(
     print_comparisons(workload_args, &config, methodology, &[results])
 }
 
-async fn run_cluster_comparison(args: &CompareArgs) -> anyhow::Result<()> {
+async fn run_cluster_comparison(args: &CompareArgs) -> anyhow::Result<Figures> {
     let defaults = ScenarioDefaults { rounds: 2, key_count: 10_000, value_bytes: 256 };
     let config = prepare_comparison(&args.servers, defaults)?;
     let workloads = parse_workloads(&args.workloads, workloads::DEFAULT_CLUSTER_WORKLOADS)?;
@@ -248,7 +254,7 @@ async fn run_cluster_comparison(args: &CompareArgs) -> anyhow::Result<()> {
     let methodology = "Each cluster has three members on one disk. Connections are spread over the \
         members, and CPU, memory and written bytes are summed over them.";
     print_comparisons(&args.workloads, &config, methodology, &transport_results)?;
-    draw_charts(args, "three members", &transport_results)
+    Ok(collect_last_figures(&transport_results))
 }
 
 async fn run_insight_scenario(
@@ -301,20 +307,10 @@ async fn run_big_scenario(
     print_tables(&config, methodology, &tables)
 }
 
-/// If `--charts` is given, draws charts for the transport that was measured last.
-fn draw_charts(
-    args: &CompareArgs,
-    cluster_size: &str,
-    transport_results: &[TransportResults],
-) -> anyhow::Result<()> {
-    let (Some(directory), Some(results)) = (&args.charts, transport_results.last()) else {
-        return Ok(());
-    };
-    charts::write_charts(
-        directory,
-        &format!("{cluster_size}, {}", transport_name(results.use_tls)),
-        &results.comparisons,
-    )
+/// Returns the figures of the transport that was measured last.
+fn collect_last_figures(transport_results: &[TransportResults]) -> Figures {
+    let results = transport_results.last().expect("at least one transport is measured");
+    report::collect_figures(&results.comparisons)
 }
 
 fn transport_name(use_tls: bool) -> &'static str {

@@ -1,10 +1,10 @@
 //! Building blocks for the scenarios: server processes, workloads, probes, statistics and reports.
 
-pub(crate) mod charts;
 pub(crate) mod conditions;
 pub(crate) mod disk_probe;
 pub(crate) mod disk_usage;
 pub(crate) mod fanout;
+pub(crate) mod figures;
 pub(crate) mod fill;
 pub(crate) mod grpc_client;
 pub(crate) mod kube;

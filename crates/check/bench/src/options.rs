@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, value_parser};
 
 use crate::measure::conditions::limits::Conditions;
+use crate::scenarios::bulk::BulkTask;
 use crate::scenarios::scale::ScalePhase;
 
 const ROWS_HELP: &str = "\
@@ -24,6 +25,8 @@ errors or misses events. LOAD is one of:
 #[derive(Parser)]
 #[command(name = "bench", after_help = ROWS_HELP)]
 pub(crate) enum BenchCommand {
+    /// Measure and regenerate docs/performance.md and the README's table. Requires root.
+    Report(ReportArgs),
     /// Generate load for a server that is already running.
     Run(RunArgs),
     /// Compare CPU, memory and latency of single members.
@@ -43,6 +46,14 @@ pub(crate) enum BenchCommand {
         servers: ServerArgs,
         #[command(flatten)]
         transports: TransportArgs,
+    },
+    /// Measure a cold start, and tasks that read or write much of the database, during puts.
+    Bulk {
+        #[command(flatten)]
+        servers: ServerArgs,
+        /// Run only these tasks.
+        #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
+        only: Vec<BulkTask>,
     },
     /// Measure write amplification, memory for large lists, and startup with no keys or millions.
     Scale {
@@ -67,9 +78,9 @@ pub(crate) enum BenchCommand {
         /// How many times each fault is injected.
         #[arg(long, default_value_t = 30, value_parser = value_parser!(u16).range(1..))]
         times: u16,
-        /// Inject only this fault: kill, pause, end (SIGTERM), or partition (requires root).
-        #[arg(long)]
-        fault: Option<String>,
+        /// Inject only these faults: kill, pause, end (SIGTERM), or partition (requires root).
+        #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
+        fault: Vec<String>,
     },
     /// Inject disk, process and network faults, and fail if Mainstay copes worse. Requires root.
     Faults {
@@ -143,7 +154,7 @@ pub(crate) struct ServerArgs {
     /// The reference `etcd` binary: upstream etcd, or another build of Mainstay.
     #[arg(long, value_name = "PROGRAM", required_unless_present = "alone")]
     pub(crate) theirs: Option<PathBuf>,
-    /// Run only Mainstay (supported by compare, cluster, chores, scale and large).
+    /// Run only Mainstay (supported by compare, cluster, bulk, chores, scale and large).
     #[arg(long)]
     pub(crate) alone: bool,
     /// Extra flags for the Mainstay members, separated by spaces.
@@ -218,9 +229,28 @@ pub(crate) struct CompareArgs {
     pub(crate) workloads: WorkloadArgs,
     #[command(flatten)]
     pub(crate) transports: TransportArgs,
-    /// Write charts of the last result table (cpu.svg and latency.svg) to this directory.
-    #[arg(long, value_name = "DIR", conflicts_with = "alone")]
-    pub(crate) charts: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(crate) struct ReportArgs {
+    /// A release build of Mainstay's `etcd`.
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) ours: PathBuf,
+    /// Upstream's `etcd` binary.
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) theirs: PathBuf,
+    /// Directory for the servers' data, and for the results from which a later run resumes.
+    #[arg(long)]
+    pub(crate) dir: PathBuf,
+    /// The commit from which Mainstay was built (default: the one that is checked out).
+    #[arg(long)]
+    pub(crate) commit: Option<String>,
+    /// Measure only these sections now.
+    #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
+    pub(crate) only: Vec<String>,
+    /// Measure briefly, accept debug builds, and write the documents below --dir.
+    #[arg(long)]
+    pub(crate) smoke: bool,
 }
 
 #[derive(Args)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod big;
+pub(crate) mod bulk;
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod failover;

@@ -38,7 +38,7 @@ fn parse_table(lines: &[String]) -> Vec<Vec<String>> {
         line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()
     };
     let is_row = |line: &&String| line.starts_with("| ") && !line.contains("---");
-    let header_labels = ["row", "figure"];
+    let header_labels = ["row", "figure", ""];
 
     lines
         .iter()
@@ -252,6 +252,28 @@ fn bench_scale_reports_metrics_for_every_phase() {
     ] {
         assert!(metrics.iter().any(|row| row[0] == name), "{name} is missing: {metrics:?}");
     }
+}
+
+#[test]
+fn bench_bulk_measures_every_task() {
+    let directory = TestDirectory::new("bench-bulk");
+    let mainstay_path = mainstay_binary().display().to_string();
+    let dir = directory.path().display().to_string();
+    let server_args =
+        ["bulk", "--ours", &mainstay_path, "--alone", "--ours-flags", LONG_TIMEOUT_FLAG];
+    let size_args = ["--dir", &dir, "--keys", "300", "--warm-up", "0.05"];
+
+    let rows = parse_table(&stdout_lines(&run_bench(&[&server_args[..], &size_args].concat())));
+    assert_eq!(rows.len(), 6, "{rows:?}");
+}
+
+#[test]
+#[cfg(debug_assertions)]
+fn bench_report_refuses_debug_build_of_server() {
+    let path = mainstay_binary().display().to_string();
+    let output = run_bench(&["report", "--ours", &path, "--theirs", &path, "--dir", "unused"]);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("etcd is a debug build"), "{stderr}");
 }
 
 #[test]

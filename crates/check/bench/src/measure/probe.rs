@@ -13,7 +13,7 @@ use crate::measure::metrics::TimeSpan;
 use crate::measure::report::print_line;
 use crate::measure::request_schedule::RequestSchedule;
 
-/// Request rate of each probe.
+/// Default request rate of each probe.
 const REQUESTS_PER_SECOND: f64 = 1000.0;
 /// Maximum number of in-flight requests per probe. Further requests wait, which counts as latency.
 const IN_FLIGHT_MAX: usize = 64;
@@ -27,6 +27,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 const HASH_KV_TIMEOUT: Duration = Duration::from_secs(120);
 /// A probe stops sending after this time, even if it has not been stopped.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(900);
+/// How long a probe that is finishing waits for outstanding responses.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The gRPC status code of a request that timed out in the server.
 const UNAVAILABLE: &str = "14";
 
@@ -131,6 +133,7 @@ pub(crate) enum ProbeKind {
 /// Background tasks that repeat one request at a fixed rate and record its latency.
 pub(crate) struct LatencyProbe {
     tasks: Vec<tokio::task::JoinHandle<()>>,
+    schedule: Arc<RequestSchedule>,
     log: Arc<Mutex<ProbeLog>>,
 }
 
@@ -149,9 +152,17 @@ impl LatencyProbe {
         endpoint: &Endpoint,
         kind: ProbeKind,
     ) -> Result<LatencyProbe, GrpcError> {
+        LatencyProbe::start_at_rate(endpoint, kind, REQUESTS_PER_SECOND).await
+    }
+
+    /// Like [`Self::start`], but sends `rate` requests per second.
+    pub(crate) async fn start_at_rate(
+        endpoint: &Endpoint,
+        kind: ProbeKind,
+        rate: f64,
+    ) -> Result<LatencyProbe, GrpcError> {
         let connection = Connection::open(endpoint).await?;
-        let schedule =
-            RequestSchedule::start(REQUESTS_PER_SECOND, Instant::now() + PROBE_TIME_MAX)?;
+        let schedule = RequestSchedule::start(rate, Instant::now() + PROBE_TIME_MAX)?;
         let log = Arc::new(Mutex::new(ProbeLog::default()));
         let (path, encoded_request) = probe_request(kind);
 
@@ -164,7 +175,25 @@ impl LatencyProbe {
                 tokio::spawn(send_probe_requests(connection, schedule, log, path, encoded_request))
             })
             .collect();
-        Ok(LatencyProbe { tasks, log })
+        Ok(LatencyProbe { tasks, schedule, log })
+    }
+
+    /// Like [`Self::stop`], but first waits for the responses to all requests that are due by now.
+    pub(crate) async fn finish(self) -> Result<Vec<TimeSpan>, GrpcError> {
+        let end = Instant::now();
+        while self.has_pending_requests(end) {
+            if end.elapsed() > FINISH_TIMEOUT {
+                return Err(GrpcError::Malformed(format!("no response within {FINISH_TIMEOUT:?}")));
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        self.stop()
+    }
+
+    fn has_pending_requests(&self, due_by: Instant) -> bool {
+        let log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let completed_count = log.samples.iter().filter(|sample| sample.start <= due_by).count();
+        log.error.is_none() && (completed_count as u64) < self.schedule.count_due_at(due_by)
     }
 
     /// Stops the probe and returns the time span of each completed request.

@@ -5,6 +5,7 @@ use std::io::Write as _;
 
 use anyhow::bail;
 
+use crate::measure::figures::{Figures, Measure};
 use crate::measure::loads::LoadKind;
 use crate::measure::runner::WorkloadResult;
 use crate::measure::stats::{PerSide, Side, median, ratio, spread_percent};
@@ -30,7 +31,7 @@ impl WorkloadComparison {
     }
 
     /// Returns the median of `metric` over all runs, for Mainstay and for the reference.
-    pub(crate) fn medians(&self, metric: fn(&WorkloadResult) -> f64) -> PerSide<f64> {
+    fn medians(&self, metric: fn(&WorkloadResult) -> f64) -> PerSide<f64> {
         self.results.map(|results| median(results.iter().map(metric)))
     }
 
@@ -63,6 +64,30 @@ impl WorkloadComparison {
     fn spread_percentages(&self, metric: fn(&WorkloadResult) -> f64) -> PerSide<f64> {
         self.results.map(|results| spread_percent(results.iter().map(metric)))
     }
+}
+
+/// Returns the figures that are published for each workload.
+pub(crate) fn collect_figures(comparisons: &[WorkloadComparison]) -> Figures {
+    let mut figures = Figures::default();
+    for comparison in comparisons {
+        for side in [Side::Mainstay, Side::Reference] {
+            for result in &comparison.results[side] {
+                let values = [
+                    (Measure::Cpu, result.cpu_us),
+                    (Measure::Throughput, result.ops_per_second),
+                    (Measure::P50, result.p50_ms),
+                    (Measure::P99, result.p99_ms),
+                    (Measure::Longest, result.max_ms),
+                    (Measure::CpuStall, result.stalls.cpu_ms),
+                    (Measure::DiskStall, result.stalls.disk_ms),
+                    (Measure::DiskOperationsPerThousand, result.disk_operations),
+                    (Measure::Memory, result.rss_mb),
+                ];
+                figures.add_run(&comparison.workload.to_string(), side, &values);
+            }
+        }
+    }
+    figures
 }
 
 /// Fails if any workload had errors, naming the first such workload.

@@ -59,6 +59,11 @@ impl RequestSchedule {
         Ok(schedule)
     }
 
+    /// Returns the number of requests that are scheduled up to and including `time`.
+    pub(crate) fn count_due_at(&self, time: Instant) -> u64 {
+        count_due_requests(time - self.start, self.interval).min(self.total_count)
+    }
+
     /// Waits for the next start time and returns it, or `None` if the schedule is exhausted.
     pub(crate) async fn next(&self) -> Option<Instant> {
         let request_number = self.claimed_count.fetch_add(1, Ordering::Relaxed);
@@ -75,9 +80,9 @@ impl RequestSchedule {
 
 async fn release_due_requests(schedule: Arc<RequestSchedule>, timer: AsyncFd<OwnedFd>) {
     let mut released_count = 0;
-    while released_count < schedule.total_count {
-        let due_count = count_due_requests(schedule.start.elapsed(), schedule.interval)
-            .min(schedule.total_count);
+    // A probe drops its references when it is stopped, long before its schedule is exhausted.
+    while released_count < schedule.total_count && Arc::strong_count(&schedule) > 1 {
+        let due_count = schedule.count_due_at(Instant::now());
         schedule.due_permits.add_permits((due_count - released_count) as usize);
         released_count = due_count;
 

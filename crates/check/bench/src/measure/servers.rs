@@ -330,6 +330,11 @@ impl ServerProcess {
         self.sandbox.spawn(|| Ok(self.process.restart()?))
     }
 
+    /// Shuts the server down with SIGTERM, and blocks until it exits.
+    pub(crate) fn stop(self) {
+        self.process.stop();
+    }
+
     /// Kills the process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(self) {
         self.process.kill();

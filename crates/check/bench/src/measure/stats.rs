@@ -2,6 +2,8 @@
 
 use std::ops::{Index, IndexMut};
 
+use serde::{Deserialize, Serialize};
+
 /// One of the two servers being compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
@@ -22,7 +24,7 @@ impl Side {
 }
 
 /// One value for Mainstay and one for the reference. Can be indexed by [`Side`].
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PerSide<T> {
     pub(crate) mainstay: T,
     pub(crate) reference: T,

@@ -11,8 +11,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::mpsc::Sender;
 
+use crate::measure::figures::{Figures, Measure};
 use crate::measure::grpc_client::{Connection, Endpoint};
-use crate::measure::report::{format_ratio, print_line};
+use crate::measure::report::print_line;
 use crate::measure::servers::binary_version;
 use crate::measure::stats::{PerSide, Side, run_order};
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
@@ -57,19 +58,19 @@ const FAILOVER_CASES: [FailoverCase; 4] = [
     },
 ];
 
-/// Injects each fault, or only the selected one, `repetitions` times per side and prints the table.
+/// Injects each fault, or only the `selection`, `repetitions` times per side and prints the table.
 pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
     repetitions: usize,
-    selected_fault: Option<&str>,
-) -> anyhow::Result<()> {
-    let cases: Vec<_> = FAILOVER_CASES
-        .into_iter()
-        .filter(|case| selected_fault.is_none_or(|name| name == case.name))
-        .collect();
-    if cases.is_empty() {
-        bail!("--fault must be one of kill, pause, end, partition");
+    selection: &[String],
+) -> anyhow::Result<Figures> {
+    let all_names = FAILOVER_CASES.map(|case| case.name);
+    if let Some(name) = selection.iter().find(|name| !all_names.contains(&name.as_str())) {
+        bail!("unknown fault {name}; --fault accepts {}", all_names.join(", "));
     }
+    let cases = FAILOVER_CASES
+        .into_iter()
+        .filter(|case| selection.is_empty() || selection.iter().any(|name| name == case.name));
 
     print_line(&format!(
         "ours: {}; theirs: {}",
@@ -78,58 +79,36 @@ pub(crate) async fn run_benchmark(
     ));
     print_line(
         "Time from the fault until a put through another member is acknowledged, default \
-         timings.\n",
+         timings. Each pair is ours / theirs.\n",
     );
-    print_line("| what | p50 ms ours / theirs | ratio | p99 ms | ratio | worst ms | rounds |");
-    print_line("| --- | --- | --- | --- | --- | --- | --- |");
 
+    let mut figures = Figures::default();
     for FailoverCase { fault, label, .. } in cases {
         let hosts = match fault {
             LeaderFault::Partitioned => match SimulatedHosts::new(MEMBER_COUNT) {
                 Ok(hosts) => Some(hosts),
-                Err(error) if selected_fault.is_some() => bail!("{error}"),
+                Err(error) if !selection.is_empty() => bail!("{error}"),
                 Err(error) => {
-                    print_line(&format!("| {label} | not run: {error} | | | | | |"));
+                    print_line(&format!("{label}: not run: {error}"));
                     continue;
                 }
             },
             LeaderFault::Killed | LeaderFault::Paused | LeaderFault::Terminated => None,
         };
 
-        let mut outages_by_side = PerSide::<Vec<f64>>::default();
+        let mut remaining_counts = PerSide { mainstay: repetitions, reference: repetitions };
         for side in run_order(repetitions.div_ceil(FAILOVERS_PER_RUN)) {
-            let outages_ms = &mut outages_by_side[side];
-            let failover_count = FAILOVERS_PER_RUN.min(repetitions - outages_ms.len());
-            outages_ms.extend(
-                measure_failovers(config, side, fault, failover_count, hosts.as_ref()).await?,
-            );
+            let count = FAILOVERS_PER_RUN.min(remaining_counts[side]);
+            remaining_counts[side] -= count;
+            for outage_ms in measure_failovers(config, side, fault, count, hosts.as_ref()).await? {
+                let values = [(Measure::Outage, outage_ms), (Measure::Longest, outage_ms)];
+                figures.add_run(label, side, &values);
+            }
         }
-
-        outages_by_side.mainstay.sort_by(f64::total_cmp);
-        outages_by_side.reference.sort_by(f64::total_cmp);
-        let outages_at_quantile = |quantile: f64| {
-            outages_by_side.map(|outages_ms| {
-                let index = ((outages_ms.len() - 1) as f64 * quantile).round() as usize;
-                outages_ms[index]
-            })
-        };
-        let p50_ms = outages_at_quantile(0.5);
-        let p99_ms = outages_at_quantile(0.99);
-        let worst_ms = outages_at_quantile(1.0);
-
-        print_line(&format!(
-            "| {label} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {repetitions} |",
-            p50_ms.mainstay,
-            p50_ms.reference,
-            format_ratio(p50_ms),
-            p99_ms.mainstay,
-            p99_ms.reference,
-            format_ratio(p99_ms),
-            worst_ms.mainstay,
-            worst_ms.reference,
-        ));
     }
-    Ok(())
+
+    print_line(&figures.to_markdown());
+    Ok(figures)
 }
 
 /// Starts a cluster and fails its leader repeatedly. Returns each outage in milliseconds.

@@ -23,6 +23,7 @@ use rustls_pki_types::ServerName;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::measure::figures::{Figures, Measure};
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
@@ -72,7 +73,7 @@ struct AttackTableCells {
 pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
     selection: Option<&str>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Figures> {
     let all_names = ATTACKS.map(|case| case.name);
     let selected_names: Vec<&str> = match selection {
         Some(selection) => selection.split(',').collect(),
@@ -87,6 +88,7 @@ pub(crate) async fn run_benchmark(
         .map_err(|error| anyhow!("{error}: this needs root"))?;
     let certificates = Certificates::generate(&config.directory.join("certificates"))?;
 
+    let mut figures = Figures::default();
     let mut table = vec![
         "| attack | p99 before, during (ratio), failed: ours | theirs | RSS growth, MB: ours | \
          theirs |"
@@ -115,6 +117,7 @@ pub(crate) async fn run_benchmark(
                 result.stalls,
             ));
 
+            figures.add_run(description, side, &result.published_values());
             let merged_result = &mut results_by_side[side];
             *merged_result = Some(match merged_result.take() {
                 Some(previous_result) => previous_result.merge(result),
@@ -135,7 +138,7 @@ pub(crate) async fn run_benchmark(
     for line in &table {
         print_line(line);
     }
-    Ok(())
+    Ok(figures)
 }
 
 impl AttackResult {
@@ -153,6 +156,19 @@ impl AttackResult {
             opened_connections: self.opened_connections + other.opened_connections,
             closed_connections: self.closed_connections + other.closed_connections,
         }
+    }
+
+    fn published_values(&self) -> [(Measure, f64); 7] {
+        let all_latencies = self.baseline_latencies.clone() + &self.attack_latencies;
+        [
+            (Measure::P99Before, quantile_ms(&self.baseline_latencies, 0.99)),
+            (Measure::P99, quantile_ms(&self.attack_latencies, 0.99)),
+            (Measure::Longest, quantile_ms(&all_latencies, 1.0)),
+            (Measure::CpuStall, self.stalls.cpu_ms),
+            (Measure::DiskStall, self.stalls.disk_ms),
+            (Measure::FailedRequests, self.failed_requests as f64),
+            (Measure::MemoryGrowth, self.rss_growth_bytes as f64 / MB),
+        ]
     }
 
     fn format_cells(&self, attack: Attack) -> AttackTableCells {

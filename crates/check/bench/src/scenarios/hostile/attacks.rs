@@ -65,22 +65,22 @@ pub(crate) const ATTACKS: [AttackCase; 16] = [
     AttackCase {
         attack: Handshakes,
         name: "handshakes",
-        description: "1,000 TLS handshakes per second, given up after the first message",
+        description: "1,000 TLS handshakes per second, abandoned after the first message",
     },
     AttackCase {
         attack: SlowHeaders,
         name: "slow-headers",
-        description: "2,000 HTTP/1 requests that end within 4 KiB of headers",
+        description: "2,000 HTTP/1 requests with incomplete headers",
     },
     AttackCase {
         attack: SlowBodies,
         name: "slow-bodies",
-        description: "500 bodies of JSON that end after 1 MiB of 2",
+        description: "500 JSON bodies stalled after 1 of 2 MiB",
     },
     AttackCase {
         attack: HalfMessages,
         name: "half-messages",
-        description: "1,000 connections with 60 KiB of a message of 2 MB",
+        description: "1,000 connections stalled 60 KiB into a 2 MB message",
     },
     AttackCase {
         attack: EmptyStreams,
@@ -110,17 +110,17 @@ pub(crate) const ATTACKS: [AttackCase; 16] = [
     AttackCase {
         attack: HeaderBombs,
         name: "header-bombs",
-        description: "100 connections, 100 calls each whose headers unpack to 4 MB",
+        description: "100 connections, 100 calls each whose headers decompress to 4 MB",
     },
     AttackCase {
         attack: UnreadRanges,
         name: "unread-ranges",
-        description: "10 clients ask for 100 MB each and read nothing",
+        description: "10 clients request 100 MB each and read nothing",
     },
     AttackCase {
         attack: ZeroWindow,
         name: "zero-window",
-        description: "10 clients ask for 100 MB each and open no window",
+        description: "10 clients request 100 MB each and open no window",
     },
     AttackCase {
         attack: UnreadWatches,

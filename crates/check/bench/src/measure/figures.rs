@@ -1,0 +1,207 @@
+//! The figures that a scenario publishes: a table whose cells keep the values of all runs.
+
+use serde::{Deserialize, Serialize};
+
+use crate::measure::stats::{PerSide, Side, median, ratio};
+
+/// A column of [`Figures`].
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Measure {
+    Cpu,
+    Throughput,
+    P50,
+    P99,
+    P99Before,
+    Longest,
+    CpuStall,
+    DiskStall,
+    FailedRequests,
+    Memory,
+    MemoryGrowth,
+    Duration,
+    Outage,
+    DiskOperations,
+    DiskOperationsPerThousand,
+    DiskBytes,
+}
+
+/// How the runs of a [`Measure`] are summarized.
+enum Summary {
+    /// Medians and their ratio, where a lower value is better.
+    Cost,
+    /// Medians and their ratio, where a higher value is better.
+    Benefit,
+    Median,
+    Maximum,
+}
+
+struct MeasureSpec {
+    name: &'static str,
+    /// Empty for a count.
+    unit: &'static str,
+    summary: Summary,
+}
+
+impl Measure {
+    fn spec(self) -> MeasureSpec {
+        let spec = |name, unit, summary| MeasureSpec { name, unit, summary };
+        match self {
+            Measure::Cpu => spec("CPU per request", "µs", Summary::Cost),
+            Measure::Throughput => spec("Requests per second", "", Summary::Benefit),
+            Measure::P50 => spec("Median latency", "ms", Summary::Cost),
+            Measure::P99 => spec("p99 latency", "ms", Summary::Cost),
+            Measure::P99Before => spec("p99 before", "ms", Summary::Median),
+            Measure::Longest => spec("Longest", "ms", Summary::Maximum),
+            Measure::CpuStall => spec("CPU stall", "ms", Summary::Maximum),
+            Measure::DiskStall => spec("Disk stall", "ms", Summary::Maximum),
+            Measure::FailedRequests => spec("Failed requests", "", Summary::Maximum),
+            Measure::Memory => spec("RSS", "MB", Summary::Median),
+            Measure::MemoryGrowth => spec("Memory growth", "MB", Summary::Median),
+            Measure::Duration => spec("Duration", "s", Summary::Cost),
+            Measure::Outage => spec("Time without writes", "ms", Summary::Cost),
+            Measure::DiskOperations => spec("Disk operations", "", Summary::Median),
+            Measure::DiskOperationsPerThousand => {
+                spec("Disk operations per 1,000", "", Summary::Median)
+            }
+            Measure::DiskBytes => spec("Read and written", "MB", Summary::Median),
+        }
+    }
+
+    pub(crate) fn format_with_unit(self, value: f64) -> String {
+        format!("{} {}", format_number(value), self.spec().unit).trim_end().to_owned()
+    }
+
+    fn heading(self) -> String {
+        let MeasureSpec { name, unit, .. } = self.spec();
+        if unit.is_empty() { name.to_owned() } else { format!("{name}, {unit}") }
+    }
+}
+
+/// The values of one measure in one row, in the order of the rounds.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Figure {
+    pub(crate) row: String,
+    measure: Measure,
+    runs: PerSide<Vec<f64>>,
+}
+
+impl Figure {
+    /// Returns the value that represents the runs of each side.
+    pub(crate) fn summarize(&self) -> PerSide<f64> {
+        self.runs.map(|values| match self.measure.spec().summary {
+            Summary::Maximum => values.iter().copied().fold(0.0, f64::max),
+            _ => median(values.iter().copied()),
+        })
+    }
+
+    fn format_cell(&self) -> String {
+        let PerSide { mainstay, reference } = self.summarize().map(|value| format_number(*value));
+        if self.runs.reference.is_empty() {
+            return mainstay;
+        }
+        match self.format_ratio() {
+            Some(ratio_text) => format!("{mainstay} / {reference}<br>{ratio_text}"),
+            None => format!("{mainstay} / {reference}"),
+        }
+    }
+
+    /// Formats the median and the range of the per-round ratios. A loss is bold.
+    fn format_ratio(&self) -> Option<String> {
+        let rounds = self.runs.mainstay.iter().zip(&self.runs.reference);
+        let mut ratios: Vec<f64> =
+            rounds.filter_map(|(mainstay, reference)| ratio(*mainstay, *reference)).collect();
+        ratios.sort_by(f64::total_cmp);
+
+        let rounded_ratio = (median(ratios.iter().copied()) * 100.0).round() / 100.0;
+        let is_loss = match self.measure.spec().summary {
+            Summary::Cost => rounded_ratio > 1.0,
+            Summary::Benefit => rounded_ratio < 1.0,
+            Summary::Median | Summary::Maximum => return None,
+        };
+        let text = match ratios[..] {
+            [] => return None,
+            [_] => format!("{rounded_ratio:.2}"),
+            [lowest, .., highest] => format!("{rounded_ratio:.2} ({lowest:.2}–{highest:.2})"),
+        };
+        Some(if is_loss { format!("**{text}**") } else { text })
+    }
+}
+
+/// A table whose rows and columns appear in the order in which they were added.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Figures {
+    cells: Vec<Figure>,
+}
+
+impl Figures {
+    /// Records one run. Every row must have the same measures.
+    pub(crate) fn add_run(&mut self, row: &str, side: Side, values: &[(Measure, f64)]) {
+        for &(measure, value) in values {
+            let is_match = |cell: &&mut Figure| cell.row == row && cell.measure == measure;
+            if let Some(cell) = self.cells.iter_mut().find(is_match) {
+                cell.runs[side].push(value);
+            } else {
+                let mut runs = PerSide::default();
+                runs[side] = vec![value];
+                self.cells.push(Figure { row: row.to_owned(), measure, runs });
+            }
+        }
+    }
+
+    pub(crate) fn column(&self, measure: Measure) -> impl Iterator<Item = &Figure> {
+        self.cells.iter().filter(move |cell| cell.measure == measure)
+    }
+
+    pub(crate) fn to_markdown(&self) -> String {
+        let mut lines = Vec::new();
+        for cells in self.cells.chunk_by(|left, right| left.row == right.row) {
+            if lines.is_empty() {
+                let headings: Vec<_> = cells.iter().map(|cell| cell.measure.heading()).collect();
+                lines.push(format!("| | {} |", headings.join(" | ")));
+                lines.push(format!("|{}", " --- |".repeat(cells.len() + 1)));
+            }
+            let texts: Vec<_> = cells.iter().map(Figure::format_cell).collect();
+            lines.push(format!("| {} | {} |", cells[0].row, texts.join(" | ")));
+        }
+        lines.join("\n")
+    }
+}
+
+/// Formats a number with thousands separators, or with decimal places if it is small.
+pub(crate) fn format_number(value: f64) -> String {
+    if value.fract() != 0.0 && value < 10.0 {
+        let decimals = if value < 1.0 { 2 } else { 1 };
+        return format!("{value:.decimals$}");
+    }
+
+    let mut text = format!("{value:.0}");
+    for offset in (1..text.len().saturating_sub(2)).rev().step_by(3) {
+        text.insert(offset, ',');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_shows_medians_maxima_spread_and_losses() {
+        let measures = [Measure::Cpu, Measure::Throughput, Measure::Longest];
+        let mut figures = Figures::default();
+        for value in [10.0, 60.0, 20.0] {
+            figures.add_run("put", Side::Mainstay, &measures.map(|measure| (measure, value)));
+            figures.add_run("put", Side::Reference, &measures.map(|measure| (measure, 40.0)));
+        }
+
+        let expected_row =
+            "| put | 20 / 40<br>0.50 (0.25–1.50) | 20 / 40<br>**0.50 (0.25–1.50)** | 60 / 40 |";
+        assert_eq!(figures.to_markdown().lines().nth(2), Some(expected_row));
+    }
+
+    #[test]
+    fn numbers_get_decimal_places_or_thousands_separators() {
+        let texts = [0.0, 0.123, 1.26, 999.0, 1000.0, 1234567.0].map(format_number);
+        assert_eq!(texts, ["0", "0.12", "1.3", "999", "1,000", "1,234,567"]);
+    }
+}
