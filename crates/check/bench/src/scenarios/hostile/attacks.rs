@@ -315,7 +315,7 @@ impl AttackPlan {
 async fn send_repeatedly(socket: TcpStream, build_payload: &impl Fn(u32) -> Bytes) {
     let (mut reader, mut writer) = socket.into_split();
     let read_loop = async {
-        let mut buffer = [0; 65_536];
+        let mut buffer = vec![0; 65_536];
         while reader.read(&mut buffer).await.is_ok_and(|bytes_read| bytes_read > 0) {}
     };
 
