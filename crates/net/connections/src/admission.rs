@@ -1,7 +1,7 @@
 //! Admission control, which accounts for the memory used by a connection and its calls.
 //!
 //! A connection is untrusted until it presents a certificate or a valid token, or logs in. If
-//! authentication is disabled, sending a message is enough. An untrusted connection is *throttled*:
+//! authentication is disabled, a complete request is enough. An untrusted connection is *throttled*:
 //! it is read in small chunks. Unless a request has found authentication disabled, its calls and
 //! data are also charged to [`MemoryAccount::Untrusted`], and reading pauses while that account is
 //! full. A connection is *idle* when it has no open request. See `docs/design/memory.md`.
@@ -220,7 +220,7 @@ impl ConnectionAdmission {
     }
 
     /// Marks the connection as trusted if authentication is disabled. Call this after a
-    /// complete message, or at the start of a large one.
+    /// complete request.
     pub(crate) fn trust_if_auth_disabled(&self) {
         if self.is_auth_disabled.get() {
             self.mark_trusted();

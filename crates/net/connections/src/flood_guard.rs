@@ -24,6 +24,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::admission::{ConnectionAdmission, FRAME_OVERHEAD_BYTES};
 use super::ping_policy::PingPolicy;
 
+/// Number of calls that a throttled connection may start before other connections get their turn.
+const THROTTLED_CALLS_PER_POLL: usize = 4;
+
 /// Notifies a [`FloodGuard`] when a new poll of its task starts. The guard cannot infer this,
 /// because hyper reads again after each new call, even if the last read returned `Pending`.
 #[derive(Clone, Default)]
@@ -43,6 +46,8 @@ pub struct FloodGuard<IO> {
     /// The call count at the time when writes started to block. `None` while they succeed.
     calls_when_blocked: Option<u64>,
     poll_start: PollStartSignal,
+    /// Whether a throttled HTTP/1 connection has just read a large chunk.
+    has_used_turn: bool,
     /// `None` for HTTP/1.
     frame_counter: Option<FrameCounter>,
 }
@@ -51,7 +56,14 @@ impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
     pub fn http1(io: IO, admission: Rc<ConnectionAdmission>) -> FloodGuard<IO> {
         let poll_start = PollStartSignal::default();
-        FloodGuard { io, admission, calls_when_blocked: None, poll_start, frame_counter: None }
+        FloodGuard {
+            io,
+            admission,
+            calls_when_blocked: None,
+            poll_start,
+            has_used_turn: false,
+            frame_counter: None,
+        }
     }
 
     /// Wraps an HTTP/2 connection whose client preface has not been consumed yet. `ping_policy`
@@ -69,9 +81,11 @@ impl<IO> FloodGuard<IO> {
         }
     }
 
-    /// Returns whether the connection has reached its frame limit for the current poll.
+    /// Returns whether the connection has reached its limit for the current poll.
     fn should_yield(&mut self) -> bool {
-        let Some(frame_counter) = &mut self.frame_counter else { return false };
+        let Some(frame_counter) = &mut self.frame_counter else {
+            return std::mem::take(&mut self.has_used_turn);
+        };
         if self.poll_start.0.take() {
             frame_counter.frames_in_poll = 0;
         }
@@ -146,6 +160,8 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
             None => {
                 this.admission.charge_buffered_bytes(new_bytes.len());
                 this.admission.record_request_data(new_bytes.len(), false);
+                this.has_used_turn =
+                    this.admission.is_throttled() && new_bytes.len() > SMALL_MESSAGE_BYTES_MAX;
                 Poll::Ready(Ok(()))
             }
         }
@@ -286,6 +302,9 @@ impl FrameCounter {
         match frame_type {
             HEADERS => {
                 self.call_count += 1;
+                if admission.is_throttled() {
+                    self.frames_in_poll += FRAMES_PER_POLL_MAX / THROTTLED_CALLS_PER_POLL;
+                }
                 admission.charge_buffered_bytes(CALL_BYTES);
                 self.header_block_len = 0;
                 self.count_header_fragment(payload_len, admission);

@@ -15,7 +15,7 @@
 //! The modules use these terms:
 //!
 //! - A connection is *untrusted* until its client presents a certificate or a valid token, or logs
-//!   in. If authentication is disabled, sending a message makes it *trusted*.
+//!   in. If authentication is disabled, one complete request makes it *trusted*.
 //! - A *reservation* is a number of bytes taken from one *account* of the memory budget (see
 //!   [`mainstay_limits::memory`]).
 //! - A *shard* is a server thread that serves a subset of the connections.

@@ -68,10 +68,10 @@ impl MessageReservation {
     fn account(&self, admission: &ConnectionAdmission) -> MemoryAccount {
         if self.is_response {
             MemoryAccount::Responses
-        } else if admission.is_trusted() {
-            MemoryAccount::Requests
-        } else {
+        } else if admission.counts_data_as_untrusted() {
             MemoryAccount::Untrusted
+        } else {
+            MemoryAccount::Requests
         }
     }
 
@@ -89,7 +89,6 @@ impl MessageReservation {
             return Poll::Ready(Ok(()));
         };
 
-        admission.trust_if_auth_disabled();
         match self.account(admission) {
             MemoryAccount::Untrusted => self.poll_memory(length, cx),
             // The proxy copies a response into the frame that it sends to its client.
@@ -143,7 +142,6 @@ impl MessageReservation {
         {
             admission.keep_reserved_until_idle(reservation);
         } else {
-            reservation.set_awaiting_client(account == MemoryAccount::Untrusted);
             self.reservation = Some(reservation);
         }
         Poll::Ready(Ok(()))

@@ -225,7 +225,7 @@ struct ConnectionContext {
 
 impl ConnectionContext {
     /// Marks a client with a valid token as trusted before its request body is read. While
-    /// authentication is disabled, a client must instead send a message.
+    /// authentication is disabled, a client must instead send a complete request.
     fn trust_if_token_is_valid(&self, headers: &HeaderMap) {
         let member = &self.shard.http.member;
         self.admission.set_auth_disabled(!member.auth_enabled());
