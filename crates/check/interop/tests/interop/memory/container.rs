@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow};
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, report_missing};
 use mainstay_testing::{EtcdProcess, MemoryCgroup};
+use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -13,7 +14,7 @@ use tokio::time::sleep;
 use super::clients::{LightClient, check_recovery};
 use super::link::ClientLink;
 use super::support::anonymous_mib;
-use super::workload::{DiskBehavior, Workload};
+use super::workload::{ClientGroup, DiskBehavior, Workload};
 use crate::fault::SyscallFault;
 use crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG;
 
@@ -74,10 +75,12 @@ pub(super) fn run_in_container(
             sleep(SAMPLE_INTERVAL).await;
         }
     };
-    let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
+    let runtime = Runtime::new().expect("the runtime starts");
+    // On a shared runtime, the light client would wait for thousands of this test's own tasks.
+    let heavy_runtime = Runtime::new().expect("the runtime starts");
     let mut result = runtime.block_on(async {
         tokio::select! {
-            result = run_clients(workload, &spec, process.pid(), &endpoint) => result,
+            result = run_clients(workload, &spec, process.pid(), &endpoint, &heavy_runtime) => result,
             () = sample_memory => Err(anyhow!("needs more than {allowed_mib} MiB")),
             () = sleep(DEADLINE) => Err(anyhow!("clients hang")),
         }
@@ -85,6 +88,7 @@ pub(super) fn run_in_container(
 
     // This also ends the disk fault, whose tracer would hold back the exit status.
     drop(runtime);
+    drop(heavy_runtime);
     if anonymous_mib(process.pid()).is_none() {
         result = Err(anyhow!("exited with {}", process.wait_for_exit()));
     }
@@ -97,6 +101,7 @@ async fn run_clients(
     spec: &LaunchSpec,
     pid: u32,
     endpoint: &str,
+    heavy_runtime: &Runtime,
 ) -> anyhow::Result<Service> {
     for group in &workload.groups {
         group.write_keys(endpoint).await.context("initial keys")?;
@@ -117,7 +122,8 @@ async fn run_clients(
     });
 
     let heavy_clients = async {
-        let service = run_groups(workload, endpoint).await;
+        let groups = run_groups(workload.groups.clone(), endpoint.to_owned());
+        let service = heavy_runtime.spawn(groups).await.expect("no client panics");
         check_recovery(endpoint).await.context("after the workload")?;
         Ok(service)
     };
@@ -127,13 +133,13 @@ async fn run_clients(
     }
 }
 
-async fn run_groups(workload: &Workload, endpoint: &str) -> Service {
+async fn run_groups(all_groups: Vec<ClientGroup>, endpoint: String) -> Service {
     let is_thawed = watch::Sender::new(false);
     let shortest_freeze = sleep(FREEZE_DURATION_MIN);
     let mut active_groups = JoinSet::new();
     let mut frozen_groups = JoinSet::new();
-    for &group in &workload.groups {
-        let member = endpoint.to_owned();
+    for group in all_groups {
+        let member = endpoint.clone();
         let link_endpoint = group.link.open(member.clone(), is_thawed.subscribe()).await;
         let groups =
             if group.link == ClientLink::Frozen { &mut frozen_groups } else { &mut active_groups };
