@@ -3,6 +3,7 @@
 use mainstay_member_runtime::simulation::PartName;
 use mainstay_raft::Role;
 use mainstay_types::{Index, Term};
+use mainstay_wal::WalRecordContent;
 
 use super::RunningNode;
 use super::paths::wal_dir;
@@ -108,6 +109,9 @@ impl RunningNode {
         ctx: &mut SimContext,
         old_records: Option<Vec<Index>>,
     ) {
+        if !self.snapshots.unsaved_arrivals.is_empty() && !self.may_be_damaged {
+            self.check_snapshot_is_committed_before_entries();
+        }
         self.snapshots.unsaved_arrivals.clear();
         let Some(old_records) = old_records else { return };
 
@@ -120,6 +124,42 @@ impl RunningNode {
                 !is_late,
                 "{id} records the snapshot at {index} after the one at {received_index}"
             );
+        }
+    }
+
+    /// Checks that no entry continues the received snapshot before a hard state has committed it. A
+    /// power failure after that entry would leave a gap in the log, but rarely hits that very write.
+    fn check_snapshot_is_committed_before_entries(&self) {
+        let snapshot_index = self.snapshots.last_received_index;
+        let mut commit_index = Index(0);
+        let mut follows_snapshot = false;
+        let mut check_record = |record: &mainstay_wal::RawRecord<'_>| {
+            match record.content() {
+                Some(WalRecordContent::State(state)) => commit_index = state.commit,
+                Some(WalRecordContent::Snapshot(snapshot)) => {
+                    follows_snapshot = snapshot.index == snapshot_index;
+                }
+                Some(WalRecordContent::Entry(entry)) => {
+                    let continues_snapshot = follows_snapshot && entry.index > snapshot_index;
+                    assert!(
+                        !continues_snapshot || commit_index >= snapshot_index,
+                        "{} logs entry {} after a snapshot that is not committed",
+                        self.id,
+                        entry.index
+                    );
+                    follows_snapshot = false;
+                }
+                _ => {}
+            }
+            Ok(())
+        };
+
+        // The log is unreadable if the power has failed. The next startup then checks it.
+        let segments = mainstay_wal::list_segments(&self.disk, &wal_dir()).unwrap_or_default();
+        for segment in segments {
+            if mainstay_wal::read_raw(&self.disk, &wal_dir(), segment, &mut check_record).is_err() {
+                return;
+            }
         }
     }
 
