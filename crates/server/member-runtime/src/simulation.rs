@@ -17,6 +17,7 @@ use crate::handle::MemberHandle;
 pub use crate::hooks::{RuntimeHooks, SafetyStep, Tunable};
 use crate::options::RuntimeOptions;
 use crate::startup::boot::BootedMember;
+pub use crate::storage::disk_check::is_running_raft;
 pub use crate::threads::part::{NextTurn, Part};
 pub use crate::threads::queue::Inbox;
 use crate::threads::read_pool::ReadPool;

@@ -36,6 +36,11 @@ impl Drop for NoDiskGuard {
     }
 }
 
+/// Returns whether the current thread is running Raft, and thus holds the Raft lock.
+pub fn is_running_raft() -> bool {
+    IS_DISK_FORBIDDEN.get()
+}
+
 /// Wraps `disk` so that it and its files panic when used under a [`NoDiskGuard`]. Release builds
 /// return `disk` itself.
 pub(crate) fn with_lock_check(disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
@@ -45,7 +50,7 @@ pub(crate) fn with_lock_check(disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
 fn assert_disk_allowed(operation: &str) {
     // Unwinding may close files, and a second panic would abort the process.
     assert!(
-        !IS_DISK_FORBIDDEN.get() || std::thread::panicking(),
+        !is_running_raft() || std::thread::panicking(),
         "no disk call may happen under the Raft lock: {operation}"
     );
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstay_env::Clock;
 use mainstay_env_os::OsClock;
+use mainstay_member_runtime::simulation::is_running_raft;
 
 /// The system clock plus an offset that tests can increase.
 #[derive(Default)]
@@ -31,6 +32,8 @@ struct ThreadStall {
 
 impl ControlledClock {
     /// Blocks the named thread the next time it reads the clock. `None` releases the thread.
+    ///
+    /// A thread is not blocked while it runs Raft, because that would stall the whole member.
     pub(crate) fn set_stalled_thread(&self, thread_name: Option<&'static str>) {
         *self.stall.lock().expect("lock is not poisoned") =
             ThreadStall { thread_name, is_blocked: false };
@@ -64,7 +67,10 @@ impl ControlledClock {
 impl Clock for ControlledClock {
     fn now(&self) -> Duration {
         let mut stall = self.stall.lock().expect("lock is not poisoned");
-        while stall.thread_name.is_some() && stall.thread_name == std::thread::current().name() {
+        while !is_running_raft()
+            && stall.thread_name.is_some()
+            && stall.thread_name == std::thread::current().name()
+        {
             stall.is_blocked = true;
             stall = self.stall_changed.wait(stall).expect("lock is not poisoned");
         }

@@ -32,10 +32,10 @@ fn put_request(value_len: usize) -> pb::PutRequest {
     pb::PutRequest { key: "large".into(), value: vec![0; value_len].into(), ..Default::default() }
 }
 
-/// Stalls the apply thread by proposing an entry that is too large to be applied inline.
+/// Stalls the apply thread at the latest when it starts to apply a new entry.
 pub(crate) fn stall_applier(handle: &MemberHandle, clock: &ControlledClock) {
     clock.set_stalled_thread(Some("apply"));
-    drop(handle.propose(RequestField::Put, &put_request(300 << 10)));
+    drop(handle.propose(RequestField::Put, &put_request(1)));
     until("the apply thread stalls", || clock.is_thread_stalled());
 }
 
