@@ -54,6 +54,9 @@ pub fn configure_http2_limits<E>(
     builder
         .max_concurrent_streams(Some(max_concurrent_streams).filter(|max| *max < u32::MAX))
         .max_pending_accept_reset_streams(RESET_CALLS_MAX)
+        // h2 resets a stream whose data arrives after the response, and would close the connection
+        // after 1,024 such resets in its lifetime. `FloodGuard` bounds the unsent ones instead.
+        .max_local_error_reset_streams(None)
         .max_header_list_size(u32::try_from(max_header_bytes).unwrap_or(u32::MAX))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         // A call that does not read its requests must not block the other calls.

@@ -43,8 +43,8 @@ impl PollStartSignal {
 pub struct FloodGuard<IO> {
     io: IO,
     admission: Rc<ConnectionAdmission>,
-    /// The call count at the time when writes started to block. `None` while they succeed.
-    calls_when_blocked: Option<u64>,
+    /// The frame count at the time when writes started to block. `None` while they succeed.
+    frames_when_blocked: Option<u64>,
     poll_start: PollStartSignal,
     /// Whether a throttled HTTP/1 connection has just read a large chunk.
     has_used_turn: bool,
@@ -59,7 +59,7 @@ impl<IO> FloodGuard<IO> {
         FloodGuard {
             io,
             admission,
-            calls_when_blocked: None,
+            frames_when_blocked: None,
             poll_start,
             has_used_turn: false,
             frame_counter: None,
@@ -92,14 +92,15 @@ impl<IO> FloodGuard<IO> {
         frame_counter.frames_in_poll >= FRAMES_PER_POLL_MAX
     }
 
-    /// Returns whether the client has started too many calls since it stopped reading. h2
-    /// queues response headers for every call, even a rejected one.
+    /// Returns whether the client has sent too many frames since it stopped reading. h2 queues
+    /// response headers for every call, even a rejected one, and may answer any other frame with a
+    /// reset.
     fn has_too_many_unread_responses(&self) -> bool {
         let Some(frame_counter) = &self.frame_counter else { return false };
-        let Some(calls_when_blocked) = self.calls_when_blocked else { return false };
+        let Some(frames_when_blocked) = self.frames_when_blocked else { return false };
 
-        let max_calls = if self.admission.is_throttled() { 0 } else { FRAMES_PER_POLL_MAX as u64 };
-        frame_counter.call_count - calls_when_blocked >= max_calls
+        let max_frames = if self.admission.is_throttled() { 0 } else { FRAMES_PER_POLL_MAX as u64 };
+        frame_counter.frame_count - frames_when_blocked >= max_frames
     }
 }
 
@@ -176,10 +177,10 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
     ) -> Poll<io::Result<usize>> {
         let write_poll = Pin::new(&mut self.io).poll_write(cx, buf);
         if write_poll.is_pending() {
-            let call_count =
-                self.frame_counter.as_ref().map_or(0, |frame_counter| frame_counter.call_count);
-            self.calls_when_blocked.get_or_insert(call_count);
-        } else if self.calls_when_blocked.take().is_some() {
+            let frame_count =
+                self.frame_counter.as_ref().map_or(0, |frame_counter| frame_counter.frame_count);
+            self.frames_when_blocked.get_or_insert(frame_count);
+        } else if self.frames_when_blocked.take().is_some() {
             // Reading may have been paused while writes were blocked.
             cx.waker().wake_by_ref();
         }
@@ -234,8 +235,8 @@ pub(super) struct FrameCounter {
     /// Payload length of the current frame if it carries headers, which h2 decompresses once the
     /// frame is complete.
     header_fragment_len: usize,
-    /// Number of calls that the client has started.
-    call_count: u64,
+    /// Number of frames that the client has sent.
+    frame_count: u64,
     /// Length of the current block of compressed headers.
     header_block_len: usize,
     ping_policy: Option<PingPolicy>,
@@ -245,7 +246,7 @@ impl FrameCounter {
     pub(super) fn new(ping_policy: Option<PingPolicy>) -> FrameCounter {
         FrameCounter {
             frames_in_poll: 0,
-            call_count: 0,
+            frame_count: 0,
             header_fragment_len: 0,
             header_block_len: 0,
             skip_bytes: PREFACE_BYTES,
@@ -298,10 +299,10 @@ impl FrameCounter {
         let stream_id = u32::from_be_bytes(stream_id) & (u32::MAX >> 1);
         self.skip_bytes = payload_len;
         self.frames_in_poll += 1;
+        self.frame_count += 1;
 
         match frame_type {
             HEADERS => {
-                self.call_count += 1;
                 if admission.is_throttled() {
                     self.frames_in_poll += FRAMES_PER_POLL_MAX / THROTTLED_CALLS_PER_POLL;
                 }

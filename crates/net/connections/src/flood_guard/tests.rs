@@ -71,3 +71,30 @@ fn flood_guard_yields_after_frame_limit_for_any_frame_type() {
         assert!(try_read_frames(1));
     }
 }
+
+#[test]
+fn client_that_reads_nothing_cannot_queue_unlimited_resets() {
+    let admission = Rc::new(untrusted_admission());
+    admission.mark_trusted();
+    let frame = encode_frame(DATA, 1, 0);
+    let input = [vec![0; PREFACE_BYTES], frame.repeat(3 * FRAMES_PER_POLL_MAX)].concat();
+    let (mut client, output) = tokio::io::duplex(1);
+    let poll_start = PollStartSignal::default();
+    let socket = tokio::io::join(&input[..], output);
+    let mut guard = FloodGuard::http2(socket, admission, poll_start.clone(), None);
+
+    let try_read = |reader: &mut (dyn AsyncRead + Unpin)| {
+        poll_start.begin();
+        let mut buffer = vec![0; PREFACE_BYTES + FRAMES_PER_POLL_MAX * frame.len()];
+        let mut cx = Context::from_waker(Waker::noop());
+        Pin::new(reader).poll_read(&mut cx, &mut ReadBuf::new(&mut buffer)).is_ready()
+    };
+    let mut cx = Context::from_waker(Waker::noop());
+    while Pin::new(&mut guard).poll_write(&mut cx, &[0]).is_ready() {}
+    assert!(try_read(&mut guard));
+    assert!(!try_read(&mut guard));
+
+    assert!(try_read(&mut client));
+    assert!(Pin::new(&mut guard).poll_write(&mut cx, &[0]).is_ready());
+    assert!(try_read(&mut guard));
+}

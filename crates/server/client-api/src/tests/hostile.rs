@@ -15,7 +15,7 @@ use super::client::{GrpcClient, TIMEOUT, http_get, run};
 use super::member::{TestMember, local_config};
 use super::raw_h2::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, PRIORITY, RST_STREAM,
-    SETTINGS, connect_h2, h2_frame,
+    SETTINGS, WINDOW_UPDATE, connect_h2, h2_frame,
 };
 use crate::serve::ServerConfig;
 
@@ -336,4 +336,44 @@ fn stalled_request_bodies_are_evicted_to_admit_large_put() {
             let _ = socket.read_exact(&mut status).await;
         }
     });
+}
+
+/// tonic ends each request with an empty frame, which may arrive after the response.
+#[test]
+fn requests_that_end_after_their_responses_do_not_close_connection() {
+    let server = TestMember::start_with(local_config());
+    run(async {
+        let mut socket = connect_h2(&server.address()).await;
+        socket.set_nodelay(true).expect("the socket is open");
+        socket.write_all(&h2_frame(WINDOW_UPDATE, 0, 0, &[1, 0, 0, 0])).await.expect("sent");
+
+        for stream_id in (1..4_000).step_by(2) {
+            call_without_ending_request(&mut socket, stream_id).await;
+        }
+        for stream_id in (1..4_000).step_by(2) {
+            socket.write_all(&h2_frame(DATA, END_STREAM, stream_id, &[])).await.expect("sent");
+        }
+
+        call_without_ending_request(&mut socket, 4_001).await;
+    });
+}
+
+/// Calls `Status` without ending the request, and reads frames until the server resets the stream.
+async fn call_without_ending_request(socket: &mut TcpStream, stream_id: u32) {
+    let headers = h2_frame(HEADERS, END_HEADERS, stream_id, &status_call_headers());
+    let message = h2_frame(DATA, 0, stream_id, &[0; 5]);
+    socket.write_all(&[headers, message].concat()).await.expect("sent");
+
+    loop {
+        let mut header = [0; 9];
+        socket.read_exact(&mut header).await.expect("the connection is open");
+        let [high, middle, low, frame_type, _flags, frame_stream_id @ ..] = header;
+        let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+        socket.read_exact(&mut payload).await.expect("the connection is open");
+
+        assert_ne!(frame_type, GOAWAY, "{}", payload.escape_ascii());
+        if frame_type == RST_STREAM && u32::from_be_bytes(frame_stream_id) == stream_id {
+            return;
+        }
+    }
 }
