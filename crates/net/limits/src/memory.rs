@@ -404,7 +404,7 @@ impl MemoryBudget {
                     None => break,
                 };
 
-                queue.virtual_time = head.key().finish_tag;
+                queue.virtual_time = queue.virtual_time.max(head.key().finish_tag);
                 results.push((head.remove(), result));
             }
             self.queue_lengths[account as usize].store(queue.waiters.len(), SeqCst);
@@ -584,6 +584,21 @@ impl ClientBudget {
     /// # Errors
     /// The future fails if `bytes` would not fit even if all other calls were complete.
     pub fn reserve(&self, account: MemoryAccount, bytes: usize) -> PendingReservation {
+        self.reserve_or_queue(account, bytes, false)
+    }
+
+    /// Like [`ClientBudget::reserve`], but queues the reservation ahead of other clients. The
+    /// client's later reservations wait correspondingly longer.
+    pub fn reserve_first(&self, account: MemoryAccount, bytes: usize) -> PendingReservation {
+        self.reserve_or_queue(account, bytes, true)
+    }
+
+    fn reserve_or_queue(
+        &self,
+        account: MemoryAccount,
+        bytes: usize,
+        is_first: bool,
+    ) -> PendingReservation {
         let budget = self.budget();
         let (sender, receiver) = oneshot::channel();
         let mut future =
@@ -604,6 +619,7 @@ impl ClientBudget {
                 last_finish_tag.store(finish_tag, Relaxed);
 
                 queue.arrival_count += 1;
+                let finish_tag = if is_first { 0 } else { finish_tag };
                 let position = QueuePosition { finish_tag, arrival_number: queue.arrival_count };
                 future.position = Some(position);
                 let arrival_tick = budget.tick_count.load(Relaxed);

@@ -4,6 +4,10 @@
 //! therefore take *turns*: each reads until one of its requests is complete. A turn is a
 //! reservation in [`MemoryAccount::Requests`], so it is granted at the latest when the member has
 //! no complete requests left to work on.
+//!
+//! HTTP/2 clients interleave their requests, so none of them is complete until nearly all are. Such
+//! a connection therefore gets several turns in a row. Otherwise, all connections would grow at
+//! once without freeing anything.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -32,6 +36,14 @@ pub(crate) struct IncomingData {
     /// connection, because window updates are what frees the memory of its responses.
     has_new_data: bool,
     state: ReadState,
+    consecutive_turns: ConsecutiveTurns,
+}
+
+/// The turns that a connection has had since it last waited behind other connections.
+#[derive(Default)]
+struct ConsecutiveTurns {
+    read_bytes: usize,
+    peak_incomplete_bytes: usize,
 }
 
 enum ReadState {
@@ -49,12 +61,14 @@ impl IncomingData {
             memory: client.force_reserve(MemoryAccount::Incoming, 0),
             has_new_data: false,
             state: ReadState::Reading,
+            consecutive_turns: ConsecutiveTurns::default(),
         }
     }
 
     /// Returns `Ready` if the socket may be read.
     pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.has_new_data {
+            self.poll_turn(cx);
             return Poll::Ready(());
         }
 
@@ -65,6 +79,7 @@ impl IncomingData {
             self.client.close(Limit::Memory);
             return Poll::Pending;
         } else if matches!(self.state, ReadState::Reading) {
+            self.consecutive_turns = ConsecutiveTurns::default();
             let turn_bytes = TURN_BYTES_MAX.min(self.client.budget().guaranteed_bytes());
             self.state =
                 ReadState::Paused(self.client.reserve(MemoryAccount::Requests, turn_bytes));
@@ -120,16 +135,29 @@ impl IncomingData {
             let is_too_slow = *read_bytes < *bytes_due_by_next_tick;
             *bytes_due_by_next_tick = *read_bytes + CLIENT_PROGRESS_BYTES_MIN;
             if is_too_slow {
-                self.end_turn();
+                self.state = ReadState::Reading;
             }
         }
         self.update_memory();
     }
 
     fn end_turn(&mut self) {
-        if matches!(self.state, ReadState::Turn { .. }) {
-            self.state = ReadState::Reading;
-        }
+        let ReadState::Turn { reservation, read_bytes, .. } = &self.state else { return };
+        let turns = &mut self.consecutive_turns;
+        turns.read_bytes += read_bytes;
+        turns.peak_incomplete_bytes = turns.peak_incomplete_bytes.max(self.partial_bytes);
+
+        // The bound keeps a client that constantly starts new requests from taking all turns.
+        let needs_next_turn = self.partial_bytes > SMALL_RESERVATION_BYTES_MAX
+            && turns.read_bytes < 2 * turns.peak_incomplete_bytes;
+        self.state = if needs_next_turn {
+            // This is queued before the current turn is released to the next waiter.
+            ReadState::Paused(
+                self.client.reserve_first(MemoryAccount::Requests, reservation.bytes()),
+            )
+        } else {
+            ReadState::Reading
+        };
     }
 
     /// Records that the socket is empty, which ends a turn unless a request is incomplete.
@@ -178,7 +206,10 @@ impl IncomingData {
     /// Records that a message of which `bytes` were delivered is complete or was abandoned.
     pub(crate) fn release_message(&mut self, bytes: usize) {
         self.partial_bytes -= bytes;
-        if bytes > SMALL_MESSAGE_BYTES_MAX {
+        if self.is_paused() && !self.has_new_data && self.partial_bytes == 0 {
+            // The remaining requests were already buffered, so the next turn is not needed.
+            self.state = ReadState::Reading;
+        } else if bytes > SMALL_MESSAGE_BYTES_MAX {
             self.end_turn();
         }
         self.update_memory();

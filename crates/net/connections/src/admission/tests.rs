@@ -150,6 +150,30 @@ fn connections_take_turns_to_complete_requests_under_pressure() {
     assert!(is_readable(&second));
 }
 
+#[test]
+fn connection_with_interleaved_requests_completes_them_before_others_are_read() {
+    let ([first, second], _index) = connections_under_pressure();
+    let mut messages = vec![receive_frames(&first, 10)];
+    let _second_message = receive_frames(&second, 10);
+    messages.extend((0..8).map(|_| receive_frames(&first, 10)));
+
+    while let Some(message) = messages.pop() {
+        assert!(is_readable(&first) && !is_readable(&second));
+        drop(message);
+    }
+    assert!(is_readable(&second));
+}
+
+#[test]
+fn connection_that_always_has_incomplete_requests_does_not_take_all_turns() {
+    let ([first, second], _index) = connections_under_pressure();
+    let _incomplete_messages = [&first, &second].map(|connection| receive_frames(connection, 10));
+    for _ in 0..2 {
+        drop(receive_frames(&first, 10));
+    }
+    assert!(is_readable(&second));
+}
+
 #[tokio::test(start_paused = true)]
 async fn frozen_sender_loses_its_turn_but_paused_connection_is_not_stalled() {
     let ([frozen, paused, last], _index) = connections_under_pressure();
