@@ -97,10 +97,11 @@ pub(crate) struct WatchDeps {
 /// What the watch thread is told about one revision.
 pub(crate) enum RevisionChanges {
     Events(Arc<EventBatch>),
-    /// The keys of a large deletion, whose events are built only if someone watches them.
+    /// The keys of events that do not fit in the queue. Their watchers read them from history.
     Keys {
         revision: i64,
         keys: Vec<Bytes>,
+        memory_bytes: usize,
     },
 }
 
@@ -115,9 +116,19 @@ impl RevisionChanges {
     fn memory_bytes(&self) -> usize {
         match self {
             RevisionChanges::Events(batch) => batch.memory_bytes(),
-            // The keys point into the revision's rows.
-            RevisionChanges::Keys { keys, .. } => size_of_val(keys.as_slice()),
+            RevisionChanges::Keys { memory_bytes, .. } => *memory_bytes,
         }
+    }
+
+    fn without_values(self) -> RevisionChanges {
+        let RevisionChanges::Events(batch) = self else { return self };
+
+        // The original keys share their buffers with the values.
+        let keys: Vec<_> =
+            batch.events.iter().map(|event| Bytes::copy_from_slice(&event.key)).collect();
+        let key_bytes: usize = keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum();
+        let memory_bytes = size_of::<WatchInput>() + key_bytes;
+        RevisionChanges::Keys { revision: batch.revision, keys, memory_bytes }
     }
 }
 
@@ -255,8 +266,14 @@ impl WatchHandle {
                 deletion_bytes += watch_event.memory_bytes();
             }
             if event.deleted && !self.has_room_for_deletions(deletion_bytes) {
-                let keys = events.map(|event| event.key).collect();
-                return Some(RevisionChanges::Keys { revision: batch.revision, keys });
+                let keys: Vec<_> = events.map(|event| event.key).collect();
+                // The keys point into the revision's rows.
+                let memory_bytes = size_of_val(keys.as_slice());
+                return Some(RevisionChanges::Keys {
+                    revision: batch.revision,
+                    keys,
+                    memory_bytes,
+                });
             }
             batch.events.push(watch_event);
         }
@@ -281,18 +298,30 @@ impl WatchHandle {
         }
 
         // Only the applier publishes, so the queue cannot grow between the check and the addition.
-        let bytes = changes.memory_bytes();
-        let queued_bytes = self.queued_bytes();
-        let budget = self.inner.common_budget.budget();
-        let is_memory_short =
-            queued_bytes > budget.guaranteed_bytes() && budget.is_under_pressure();
-        if is_memory_short || queued_bytes + bytes > self.inner.batch_bytes_max {
+        let changes = if self.has_room_for(&changes) { changes } else { changes.without_values() };
+        if !self.has_room_for(&changes) {
             self.skip_to(changes.revision());
             return;
         }
 
-        shared.batch_bytes.add(bytes, Ordering::Relaxed);
+        shared.batch_bytes.add(changes.memory_bytes(), Ordering::Relaxed);
         self.send(WatchInput::Changes(changes));
+    }
+
+    /// Returns whether `changes` fit in the queue. Events leave room for keys, because a skipped
+    /// revision sends all watchers to the history, where a compaction can overtake them.
+    fn has_room_for(&self, changes: &RevisionChanges) -> bool {
+        let budget = self.inner.common_budget.budget();
+        let (bytes_max, is_memory_short) = match changes {
+            RevisionChanges::Events(_) => {
+                (self.inner.batch_bytes_max / 4 * 3, budget.is_under_pressure())
+            }
+            RevisionChanges::Keys { .. } => (self.inner.batch_bytes_max, budget.is_full()),
+        };
+
+        let queued_bytes = self.queued_bytes();
+        queued_bytes + changes.memory_bytes() <= bytes_max
+            && (!is_memory_short || queued_bytes <= budget.guaranteed_bytes())
     }
 
     /// Returns the total size of the events queued for the watch thread, which never exceeds
@@ -667,7 +696,7 @@ impl HubWorker {
                 self.shared.batch_bytes.subtract(changes.memory_bytes(), Ordering::Relaxed);
                 match changes {
                     RevisionChanges::Events(batch) => self.hub.publish(batch, &mut self.host),
-                    RevisionChanges::Keys { revision, keys } => {
+                    RevisionChanges::Keys { revision, keys, .. } => {
                         self.hub.publish_keys(revision, &keys, &mut self.host)
                     }
                 }

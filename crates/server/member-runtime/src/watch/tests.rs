@@ -442,6 +442,25 @@ fn stalled_watch_hub_limits_queued_bytes_without_losing_events() {
 }
 
 #[test]
+fn full_queue_and_compaction_do_not_cancel_watcher_of_other_keys() {
+    let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
+    let mut stream = open_stream(&handle);
+    stream.send(create_watcher_command("other", "", 0));
+    workers.settle();
+
+    for _ in 0..WATCH_QUEUE_BYTES_MAX / MIB + 3 {
+        handle.publish(store.write_value(vec![0; MIB].into()));
+    }
+    handle.report_compaction(store.revision());
+    workers.settle();
+
+    let events = store.change(["other".to_owned()], Some(Bytes::new()));
+    handle.publish(handle.collect_changes(events.into_iter()).unwrap());
+    workers.settle();
+    assert_eq!(take_event_counts(&mut stream), [(0, 1)]);
+}
+
+#[test]
 fn repeated_revision_and_compaction_notifications_queue_one_watch_input() {
     let (WatchFixture { handle, .. }, mut workers) = set_up_without_threads();
     let _stream = open_stream(&handle);

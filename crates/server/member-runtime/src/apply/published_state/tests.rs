@@ -65,7 +65,7 @@ fn publishing_lower_applied_index_panics() {
 #[should_panic(expected = "no event is newer than the view, but revision 3 exceeds 2")]
 fn publishing_event_before_its_view_panics() {
     let published = PublishedState::new(&state_machine_at_revision(2), Index(0));
-    let batch_at = |revision| RevisionChanges::Keys { revision, keys: Vec::new() };
+    let batch_at = |revision| RevisionChanges::Keys { revision, keys: Vec::new(), memory_bytes: 0 };
     published.publish_events(vec![batch_at(2)], drop);
     published.publish_events(vec![batch_at(2), batch_at(3)], drop);
 }
