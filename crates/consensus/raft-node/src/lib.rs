@@ -32,6 +32,7 @@
 //! assert_eq!(node.status().leader, Some(id));
 //! ```
 
+mod ack_filter;
 mod effect;
 mod followers;
 mod input;

@@ -7,6 +7,7 @@ use mainstay_raft::{
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
+use crate::ack_filter::AckFilter;
 use crate::followers::{
     FollowerMonitor, Shortages, add_health_report, is_removing_leader_of_two_voters,
 };
@@ -62,6 +63,7 @@ pub struct RaftNode {
     newest_read_ctx: u64,
     read_requests: ReadRequests,
     followers: FollowerMonitor,
+    ack_filter: AckFilter,
     /// Proposals are queued until this tick. See [`RaftInput::Resumed`].
     proposals_wait_until: u64,
     shortages: Shortages,
@@ -112,6 +114,7 @@ impl RaftNode {
             forwarded_queue: WaitQueue::new(limits::FORWARDED_PROPOSALS_BYTES_MAX),
             proposals_wait_until: 0,
             followers: FollowerMonitor::new(config.raft.election_tick),
+            ack_filter: AckFilter::default(),
             shortages: Shortages::default(),
             is_halted: false,
             raft,
@@ -229,6 +232,7 @@ impl RaftNode {
     }
 
     fn push_effects(&mut self, mut output: RaftOutput, effects: &mut Vec<Effect>) {
+        self.ack_filter.remove_repeated_acks(&mut output, self.raft.status().commit);
         let needs_persist = output.needs_storage();
         if !output.messages.is_empty() {
             add_health_report(&mut output.messages, self.applied, self.shortages);

@@ -1,5 +1,6 @@
 //! Tests of the Raft node, both in isolation and in small clusters.
 
+mod acknowledgments;
 mod cluster;
 mod forged_messages;
 
