@@ -38,6 +38,8 @@ enum HeavyWorkload {
     UnreadLists,
     UnreadWatches,
     OpenStreams,
+    /// Interleaves puts that take half of the memory, and may therefore be disconnected.
+    ExcessiveWriters,
     /// Sends more incomplete requests than fit into the memory, and must be disconnected.
     IncompleteRequests,
 }
@@ -47,14 +49,14 @@ impl HeavyWorkload {
     const MIXED: [(HeavyWorkload, usize); 13] = {
         use HeavyWorkload::*;
         [
-            (Writers, 3),
+            (Writers, 48),
             (JsonWriters, 60),
             (Lists, 24),
             (SortedLists, 6),
             (JsonLists, 3),
             (RangeStreams, 6),
             (Transactions, 30),
-            (PreviousValues, 3),
+            (PreviousValues, 30),
             (LateWatchers, 24),
             (Snapshots, 3),
             (UnreadLists, 3),
@@ -86,16 +88,19 @@ async fn post_to_gateway(endpoint: String, path: &'static str, body: String) -> 
     tokio::task::spawn_blocking(send_request).await.expect("the request succeeds")
 }
 
-async fn put_concurrently(client: &Client, count: usize, request: pb::PutRequest) {
+/// Sends `count` interleaved puts on one connection, and returns their errors.
+async fn put_concurrently(
+    client: &Client,
+    count: usize,
+    request: pb::PutRequest,
+) -> Vec<tonic::Status> {
     let mut puts = JoinSet::new();
     for _ in 0..count {
         let mut kv = client.kv();
         let request = request.clone();
-        puts.spawn(async move {
-            kv.put(request).await.expect("the put succeeds");
-        });
+        puts.spawn(async move { kv.put(request).await.err() });
     }
-    puts.join_all().await;
+    puts.join_all().await.into_iter().flatten().collect()
 }
 
 async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
@@ -141,12 +146,21 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
 
     match workload {
         HeavyWorkload::Writers => {
-            put_concurrently(&client, key_count() / 8, put_request("big".into(), 1_000_000, false))
-                .await
+            let request = put_request("big".into(), 1_000_000, false);
+            let errors = put_concurrently(&client, gate_or_soak(2, 8), request).await;
+            assert!(errors.is_empty(), "{errors:?}");
         }
         HeavyWorkload::PreviousValues => {
-            put_concurrently(&client, key_count() / 10, put_request("big".into(), 500_000, true))
-                .await
+            let request = put_request("big".into(), 500_000, true);
+            let errors = put_concurrently(&client, gate_or_soak(3, 10), request).await;
+            assert!(errors.is_empty(), "{errors:?}");
+        }
+        HeavyWorkload::ExcessiveWriters => {
+            let request = put_request("big".into(), 1_000_000, false);
+            for error in put_concurrently(&client, 125, request).await {
+                // Only an error of the connection has a source.
+                assert!(std::error::Error::source(&error).is_some(), "{error:?}");
+            }
         }
         HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
@@ -302,6 +316,14 @@ fn all_heavy_workloads_together_stay_within_memory_limit() {
 #[test]
 fn connection_whose_incomplete_requests_exceed_memory_limit_is_closed() {
     run_workload_mixes(1, &[vec![(HeavyWorkload::IncompleteRequests, 1)]]);
+}
+
+#[test]
+#[ignore = "soak: sends 1.2 GB"]
+fn interleaved_puts_that_exceed_memory_limit_do_not_affect_light_client() {
+    let excessive_writers = vec![(HeavyWorkload::ExcessiveWriters, 3)];
+    let ordinary_writers = vec![(HeavyWorkload::Writers, 96), (HeavyWorkload::Lists, 6)];
+    run_workload_mixes(1, &[excessive_writers, ordinary_writers]);
 }
 
 #[test]
