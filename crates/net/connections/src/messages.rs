@@ -18,7 +18,9 @@ use mainstay_limits::Limit;
 use mainstay_limits::memory::{
     ClientBudget, MemoryAccount, MemoryReservation, PendingReservation, ReservationTooLarge,
 };
-use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
+use mainstay_types::limits::{
+    CLIENT_PROGRESS_BYTES_MIN, SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX,
+};
 
 use crate::admission::{ConnectionAdmission, STREAM_WINDOW_BYTES};
 
@@ -93,6 +95,12 @@ impl MessageReservation {
             MemoryAccount::Untrusted => self.poll_memory(length, cx),
             // The proxy copies a response into the frame that it sends to its client.
             MemoryAccount::Responses => self.poll_memory(2 * length, cx),
+            // A few bytes can complete hundreds of requests at once, which would all be copied.
+            _ if self.received_len > CLIENT_PROGRESS_BYTES_MIN
+                && admission.client().budget().is_full() =>
+            {
+                Poll::Ready(Err(reject_excess_call(admission.client())))
+            }
             _ => {
                 self.stop_waiting();
                 Poll::Ready(Ok(()))

@@ -165,6 +165,17 @@ fn connection_with_interleaved_requests_completes_them_before_others_are_read() 
 }
 
 #[test]
+fn large_request_is_not_completed_while_memory_is_full() {
+    let ([connection], mut index) = connections_under_pressure();
+    let mut message = receive_frames(&connection, 10);
+    assert!(try_reserve_large_message(&mut message));
+
+    index.resize(MEMORY_LIMIT_BYTES);
+    let result = message.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context());
+    assert!(matches!(result, Poll::Ready(Err(_))));
+}
+
+#[test]
 fn connection_that_always_has_incomplete_requests_does_not_take_all_turns() {
     let ([first, second], _index) = connections_under_pressure();
     let _incomplete_messages = [&first, &second].map(|connection| receive_frames(connection, 10));

@@ -38,7 +38,7 @@ enum HeavyWorkload {
     UnreadLists,
     UnreadWatches,
     OpenStreams,
-    /// Interleaves puts that take half of the memory, and may therefore be disconnected.
+    /// Interleaves puts that take half of the memory, and may therefore be refused or disconnected.
     ExcessiveWriters,
     /// Sends more incomplete requests than fit into the memory, and must be disconnected.
     IncompleteRequests,
@@ -159,7 +159,11 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
             let request = put_request("big".into(), 1_000_000, false);
             for error in put_concurrently(&client, 125, request).await {
                 // Only an error of the connection has a source.
-                assert!(std::error::Error::source(&error).is_some(), "{error:?}");
+                let is_disconnected = std::error::Error::source(&error).is_some();
+                assert!(
+                    is_disconnected || error.code() == tonic::Code::ResourceExhausted,
+                    "{error:?}"
+                );
             }
         }
         HeavyWorkload::JsonWriters => {
