@@ -26,6 +26,8 @@ use super::ping_policy::PingPolicy;
 
 /// Number of calls that a throttled connection may start before other connections get their turn.
 const THROTTLED_CALLS_PER_POLL: usize = 4;
+/// Number of frames that no call reads, which a client may send while it reads nothing itself.
+const UNDELIVERED_FRAMES_MAX: u64 = 1_024;
 
 /// Notifies a [`FloodGuard`] when a new poll of its task starts. The guard cannot infer this,
 /// because hyper reads again after each new call, even if the last read returned `Pending`.
@@ -43,13 +45,22 @@ impl PollStartSignal {
 pub struct FloodGuard<IO> {
     io: IO,
     admission: Rc<ConnectionAdmission>,
-    /// The frame count at the time when writes started to block. `None` while they succeed.
-    frames_when_blocked: Option<u64>,
+    /// The counts at the time when writes started to block. `None` while they succeed.
+    counts_when_blocked: Option<ReceivedCounts>,
     poll_start: PollStartSignal,
     /// Whether a throttled HTTP/1 connection has just read a large chunk.
     has_used_turn: bool,
     /// `None` for HTTP/1.
     frame_counter: Option<FrameCounter>,
+}
+
+/// What a client has sent that can make h2 queue a frame regardless of flow control.
+#[derive(Clone, Copy)]
+struct ReceivedCounts {
+    /// Every call gets response headers, even a rejected one.
+    calls: u64,
+    /// A frame that no call reads may be answered with a reset.
+    undelivered_frames: u64,
 }
 
 impl<IO> FloodGuard<IO> {
@@ -59,7 +70,7 @@ impl<IO> FloodGuard<IO> {
         FloodGuard {
             io,
             admission,
-            frames_when_blocked: None,
+            counts_when_blocked: None,
             poll_start,
             has_used_turn: false,
             frame_counter: None,
@@ -92,15 +103,24 @@ impl<IO> FloodGuard<IO> {
         frame_counter.frames_in_poll >= FRAMES_PER_POLL_MAX
     }
 
-    /// Returns whether the client has sent too many frames since it stopped reading. h2 queues
-    /// response headers for every call, even a rejected one, and may answer any other frame with a
-    /// reset.
+    /// Returns whether the client has made h2 queue too many frames since it stopped reading.
     fn has_too_many_unread_responses(&self) -> bool {
-        let Some(frame_counter) = &self.frame_counter else { return false };
-        let Some(frames_when_blocked) = self.frames_when_blocked else { return false };
+        let Some(before) = self.counts_when_blocked else { return false };
+        let Some(now) = self.received_counts() else { return false };
 
-        let max_frames = if self.admission.is_throttled() { 0 } else { FRAMES_PER_POLL_MAX as u64 };
-        frame_counter.frame_count - frames_when_blocked >= max_frames
+        let max_calls = if self.admission.is_throttled() { 0 } else { FRAMES_PER_POLL_MAX as u64 };
+        now.calls >= before.calls + max_calls
+            || now.undelivered_frames >= before.undelivered_frames + UNDELIVERED_FRAMES_MAX
+    }
+
+    /// Returns `None` for HTTP/1.
+    fn received_counts(&self) -> Option<ReceivedCounts> {
+        let frame_counter = self.frame_counter.as_ref()?;
+        let delivered_frames = self.admission.incoming.borrow().delivered_frames();
+        Some(ReceivedCounts {
+            calls: frame_counter.call_count,
+            undelivered_frames: frame_counter.frame_count.saturating_sub(delivered_frames),
+        })
     }
 }
 
@@ -177,10 +197,8 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
     ) -> Poll<io::Result<usize>> {
         let write_poll = Pin::new(&mut self.io).poll_write(cx, buf);
         if write_poll.is_pending() {
-            let frame_count =
-                self.frame_counter.as_ref().map_or(0, |frame_counter| frame_counter.frame_count);
-            self.frames_when_blocked.get_or_insert(frame_count);
-        } else if self.frames_when_blocked.take().is_some() {
+            self.counts_when_blocked = self.counts_when_blocked.or_else(|| self.received_counts());
+        } else if self.counts_when_blocked.take().is_some() {
             // Reading may have been paused while writes were blocked.
             cx.waker().wake_by_ref();
         }
@@ -235,7 +253,8 @@ pub(super) struct FrameCounter {
     /// Payload length of the current frame if it carries headers, which h2 decompresses once the
     /// frame is complete.
     header_fragment_len: usize,
-    /// Number of frames that the client has sent.
+    /// Number of calls that the client has started.
+    call_count: u64,
     frame_count: u64,
     /// Length of the current block of compressed headers.
     header_block_len: usize,
@@ -246,6 +265,7 @@ impl FrameCounter {
     pub(super) fn new(ping_policy: Option<PingPolicy>) -> FrameCounter {
         FrameCounter {
             frames_in_poll: 0,
+            call_count: 0,
             frame_count: 0,
             header_fragment_len: 0,
             header_block_len: 0,
@@ -303,6 +323,7 @@ impl FrameCounter {
 
         match frame_type {
             HEADERS => {
+                self.call_count += 1;
                 if admission.is_throttled() {
                     self.frames_in_poll += FRAMES_PER_POLL_MAX / THROTTLED_CALLS_PER_POLL;
                 }

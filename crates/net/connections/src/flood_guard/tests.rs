@@ -77,21 +77,26 @@ fn client_that_reads_nothing_cannot_queue_unlimited_resets() {
     let admission = Rc::new(untrusted_admission());
     admission.mark_trusted();
     let frame = encode_frame(DATA, 1, 0);
-    let input = [vec![0; PREFACE_BYTES], frame.repeat(3 * FRAMES_PER_POLL_MAX)].concat();
+    let input =
+        [vec![0; PREFACE_BYTES], frame.repeat(3 * UNDELIVERED_FRAMES_MAX as usize)].concat();
     let (mut client, output) = tokio::io::duplex(1);
     let poll_start = PollStartSignal::default();
     let socket = tokio::io::join(&input[..], output);
-    let mut guard = FloodGuard::http2(socket, admission, poll_start.clone(), None);
+    let mut guard = FloodGuard::http2(socket, Rc::clone(&admission), poll_start.clone(), None);
 
     let try_read = |reader: &mut (dyn AsyncRead + Unpin)| {
         poll_start.begin();
-        let mut buffer = vec![0; PREFACE_BYTES + FRAMES_PER_POLL_MAX * frame.len()];
+        let mut buffer = vec![0; PREFACE_BYTES + UNDELIVERED_FRAMES_MAX as usize * frame.len()];
         let mut cx = Context::from_waker(Waker::noop());
         Pin::new(reader).poll_read(&mut cx, &mut ReadBuf::new(&mut buffer)).is_ready()
     };
     let mut cx = Context::from_waker(Waker::noop());
     while Pin::new(&mut guard).poll_write(&mut cx, &[0]).is_ready() {}
     assert!(try_read(&mut guard));
+    assert!(!try_read(&mut guard));
+
+    admission.incoming.borrow_mut().record_delivered(0);
+    assert!(try_read(&mut guard), "frames that a call has read do not count");
     assert!(!try_read(&mut guard));
 
     assert!(try_read(&mut client));
