@@ -10,7 +10,7 @@ use mainstay_limits::memory::MemoryBudget;
 use mainstay_types::limits::{ITEM_OVERHEAD_BYTES, PROPOSALS_WAITING_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use crate::options::queue_allowance;
+use crate::options::{min_queue_allowance, queue_allowance};
 use crate::threads::queue_counter::QueueCounter;
 
 /// A proposal's place in the window, which is released on drop.
@@ -61,16 +61,20 @@ impl Admission {
     }
 
     /// Reserves capacity for a proposal, if enough is free and no other proposal is waiting.
-    pub(crate) fn try_admit_proposal(&self, bytes: usize) -> Option<ProposalPermit> {
+    pub(crate) fn try_admit_proposal(
+        &self,
+        bytes: usize,
+        is_leader: bool,
+    ) -> Option<ProposalPermit> {
         let window = Arc::clone(&self.proposal_window);
-        let permit = window.try_acquire_many_owned(self.required_permits(bytes)).ok()?;
+        let permit = window.try_acquire_many_owned(self.required_permits(bytes, is_leader)).ok()?;
         Some(self.record_admission(permit, bytes))
     }
 
     /// Waits for capacity in order of arrival. Waiting requests count towards the memory budget.
-    pub(crate) async fn admit_proposal(&self, bytes: usize) -> ProposalPermit {
+    pub(crate) async fn admit_proposal(&self, bytes: usize, is_leader: bool) -> ProposalPermit {
         let window = Arc::clone(&self.proposal_window);
-        let permit = window.acquire_many_owned(self.required_permits(bytes)).await;
+        let permit = window.acquire_many_owned(self.required_permits(bytes, is_leader)).await;
         self.record_admission(permit.expect("the semaphore is never closed"), bytes)
     }
 
@@ -95,9 +99,16 @@ impl Admission {
     ///
     /// A proposal larger than the window takes all permits. Small proposals take a minimum number,
     /// so that a full window fills at most half of Raft's command queue.
-    fn required_permits(&self, bytes: usize) -> u32 {
+    fn required_permits(&self, bytes: usize, is_leader: bool) -> u32 {
+        let mut window_bytes = self.current_window_bytes();
+        if !is_leader {
+            // The leader may be under pressure although this member is not. It cannot make a
+            // follower wait, and drops the proposals that exceed four of its allowances.
+            window_bytes = window_bytes.min(2 * min_queue_allowance(&self.memory));
+        }
+
         let bytes = bytes as u64 + ITEM_OVERHEAD_BYTES;
-        let permits = bytes.saturating_mul(self.window_bytes.into()) / self.current_window_bytes();
+        let permits = bytes.saturating_mul(self.window_bytes.into()) / window_bytes;
         let min_permits = self.window_bytes / (PROPOSALS_WAITING_MAX as u32 / 2);
         u32::try_from(permits).unwrap_or(u32::MAX).clamp(min_permits, self.window_bytes)
     }
@@ -116,7 +127,7 @@ mod tests {
         let memory = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), 256 << 20));
         let admission = Admission::new(PROPOSAL_WINDOW_BYTES, Arc::clone(&memory));
         let fill_window = || -> Vec<_> {
-            std::iter::from_fn(|| admission.try_admit_proposal(1_000_000)).collect()
+            std::iter::from_fn(|| admission.try_admit_proposal(1_000_000, true)).collect()
         };
         let permits = fill_window();
         assert_eq!(permits.len(), 67);
@@ -130,9 +141,24 @@ mod tests {
     }
 
     #[test]
+    fn two_followers_forward_no_more_than_leader_under_pressure_accepts() {
+        for limit in [256 << 20, 1 << 30] {
+            let memory = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), limit));
+            let admission = Admission::new(PROPOSAL_WINDOW_BYTES, Arc::clone(&memory));
+            let permits: Vec<_> =
+                std::iter::from_fn(|| admission.try_admit_proposal(1_000_000, false)).collect();
+            let forwarded_bytes = 1_000_000 * permits.len() as u64;
+
+            let _index = ClientBudget::new(&memory, "").force_reserve(MemoryAccount::Index, limit);
+            assert!(2 * forwarded_bytes <= 4 * queue_allowance(&memory));
+        }
+    }
+
+    #[test]
     fn proposal_window_limits_small_writes_to_half_of_raft_queue() {
         let admission = Admission::new(PROPOSAL_WINDOW_BYTES, MemoryBudget::for_tests());
-        let permits: Vec<_> = std::iter::from_fn(|| admission.try_admit_proposal(20)).collect();
+        let permits: Vec<_> =
+            std::iter::from_fn(|| admission.try_admit_proposal(20, true)).collect();
         assert_eq!(permits.len(), PROPOSALS_WAITING_MAX / 2);
     }
 }

@@ -354,7 +354,7 @@ impl MemberHandle {
         }
 
         self.check_apply_backlog()?;
-        match self.shared.admission.try_admit_proposal(data.len()) {
+        match self.shared.admission.try_admit_proposal(data.len(), self.shared.is_leader()) {
             Some(permit) => self.queue_proposal(id, data, permit).map(NewProposal::Queued),
             None => Ok(NewProposal::Blocked { id, data }),
         }
@@ -370,7 +370,8 @@ impl MemberHandle {
             NewProposal::Blocked { id, data } => (id, data),
         };
 
-        let permit_future = self.shared.admission.admit_proposal(data.len());
+        let permit_future =
+            self.shared.admission.admit_proposal(data.len(), self.shared.is_leader());
         // Boxed so that this rare path does not enlarge the future of every write.
         let result = Box::pin(tokio::time::timeout(self.request_timeout(), permit_future)).await;
         let Ok(permit) = result else {

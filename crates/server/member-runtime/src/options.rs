@@ -179,7 +179,12 @@ impl Default for ByteLimits {
 /// Returns the size in bytes up to which a queue may grow now: half of the free memory. A growing
 /// queue lowers its own allowance, so all queues together never use up that memory.
 pub(crate) fn queue_allowance(memory: &MemoryBudget) -> u64 {
-    (memory.free_bytes() as u64 / 2).max(limits::SHRUNK_LIMIT_BYTES_MIN)
+    (memory.free_bytes() as u64 / 2).max(min_queue_allowance(memory))
+}
+
+/// Returns the [`queue_allowance`] of a member that has no free memory.
+pub(crate) fn min_queue_allowance(memory: &MemoryBudget) -> u64 {
+    (memory.guaranteed_bytes() as u64).max(limits::SHRUNK_LIMIT_BYTES_MIN)
 }
 
 /// How to create a member whose data directory has no WAL. Derived from the flags, and from the
