@@ -133,6 +133,8 @@ pub struct ConnectionAdmission {
     open_requests: Cell<usize>,
     /// Number of messages that are waiting for memory.
     pub(crate) waiting_messages: Cell<usize>,
+    /// Number of request frames that calls have read.
+    pub(crate) delivered_frames: Cell<u64>,
     pub(crate) incoming: RefCell<IncomingData>,
 }
 
@@ -171,6 +173,7 @@ impl ConnectionAdmission {
             pending_reservation: RefCell::default(),
             open_requests: Cell::default(),
             waiting_messages: Cell::default(),
+            delivered_frames: Cell::default(),
         }
     }
 

@@ -116,7 +116,7 @@ impl<IO> FloodGuard<IO> {
     /// Returns `None` for HTTP/1.
     fn received_counts(&self) -> Option<ReceivedCounts> {
         let frame_counter = self.frame_counter.as_ref()?;
-        let delivered_frames = self.admission.incoming.borrow().delivered_frames();
+        let delivered_frames = self.admission.delivered_frames.get();
         Some(ReceivedCounts {
             calls: frame_counter.call_count,
             undelivered_frames: frame_counter.frame_count.saturating_sub(delivered_frames),

@@ -164,6 +164,9 @@ impl MessageReservation {
             && !admission.counts_data_as_untrusted()
         {
             self.received_len += bytes;
+            if !self.is_response {
+                admission.delivered_frames.update(|count| count + 1);
+            }
             admission.incoming.borrow_mut().record_delivered(bytes);
         }
     }

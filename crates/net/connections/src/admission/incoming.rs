@@ -35,7 +35,6 @@ pub(crate) struct IncomingData {
     /// Whether request data has arrived since reading was last allowed. Other frames never pause a
     /// connection, because window updates are what frees the memory of its responses.
     has_new_data: bool,
-    delivered_frames: u64,
     state: ReadState,
     consecutive_turns: ConsecutiveTurns,
 }
@@ -61,7 +60,6 @@ impl IncomingData {
             partial_bytes: 0,
             memory: client.force_reserve(MemoryAccount::Incoming, 0),
             has_new_data: false,
-            delivered_frames: 0,
             state: ReadState::Reading,
             consecutive_turns: ConsecutiveTurns::default(),
         }
@@ -199,16 +197,10 @@ impl IncomingData {
     pub(crate) fn record_delivered(&mut self, bytes: usize) {
         self.buffered_bytes = self.buffered_bytes.saturating_sub(FRAME_OVERHEAD_BYTES + bytes);
         self.partial_bytes += bytes;
-        self.delivered_frames += 1;
         if self.memory.bytes() > 0 {
             self.memory.record_progress(bytes);
         }
         self.update_memory();
-    }
-
-    /// Returns how many frames the calls of this connection have read.
-    pub(crate) fn delivered_frames(&self) -> u64 {
-        self.delivered_frames
     }
 
     /// Records that a message of which `bytes` were delivered is complete or was abandoned.

@@ -95,7 +95,10 @@ fn client_that_reads_nothing_cannot_queue_unlimited_resets() {
     assert!(try_read(&mut guard));
     assert!(!try_read(&mut guard));
 
-    admission.incoming.borrow_mut().record_delivered(0);
+    crate::MessageReservation::for_responses(&admission).record_received_bytes(0);
+    assert!(!try_read(&mut guard), "responses that a proxy receives make no difference");
+
+    crate::MessageReservation::new(&admission).record_received_bytes(0);
     assert!(try_read(&mut guard), "frames that a call has read do not count");
     assert!(!try_read(&mut guard));
 
