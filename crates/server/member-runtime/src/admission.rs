@@ -26,6 +26,16 @@ impl Drop for ProposalPermit {
     }
 }
 
+/// How a proposal reaches the log of the leader.
+#[derive(Clone, Copy)]
+pub(crate) enum ProposalRoute {
+    Direct,
+    /// `follower_count` includes this member.
+    Forwarded {
+        follower_count: u64,
+    },
+}
+
 /// Decides when a request may be queued for Raft.
 pub(crate) struct Admission {
     /// The limit on pending proposals, with one permit per byte while memory is free.
@@ -64,17 +74,21 @@ impl Admission {
     pub(crate) fn try_admit_proposal(
         &self,
         bytes: usize,
-        is_leader: bool,
+        route: ProposalRoute,
     ) -> Option<ProposalPermit> {
         let window = Arc::clone(&self.proposal_window);
-        let permit = window.try_acquire_many_owned(self.required_permits(bytes, is_leader)).ok()?;
+        let permit = window.try_acquire_many_owned(self.required_permits(bytes, route)).ok()?;
         Some(self.record_admission(permit, bytes))
     }
 
     /// Waits for capacity in order of arrival. Waiting requests count towards the memory budget.
-    pub(crate) async fn admit_proposal(&self, bytes: usize, is_leader: bool) -> ProposalPermit {
+    pub(crate) async fn admit_proposal(
+        &self,
+        bytes: usize,
+        route: ProposalRoute,
+    ) -> ProposalPermit {
         let window = Arc::clone(&self.proposal_window);
-        let permit = window.acquire_many_owned(self.required_permits(bytes, is_leader)).await;
+        let permit = window.acquire_many_owned(self.required_permits(bytes, route)).await;
         self.record_admission(permit.expect("the semaphore is never closed"), bytes)
     }
 
@@ -99,12 +113,13 @@ impl Admission {
     ///
     /// A proposal larger than the window takes all permits. Small proposals take a minimum number,
     /// so that a full window fills at most half of Raft's command queue.
-    fn required_permits(&self, bytes: usize, is_leader: bool) -> u32 {
+    fn required_permits(&self, bytes: usize, route: ProposalRoute) -> u32 {
         let mut window_bytes = self.current_window_bytes();
-        if !is_leader {
+        if let ProposalRoute::Forwarded { follower_count } = route {
             // The leader may be under pressure although this member is not. It cannot make a
             // follower wait, and drops the proposals that exceed four of its allowances.
-            window_bytes = window_bytes.min(2 * min_queue_allowance(&self.memory));
+            let leader_queue_bytes = 4 * min_queue_allowance(&self.memory);
+            window_bytes = window_bytes.min(leader_queue_bytes / follower_count);
         }
 
         let bytes = bytes as u64 + ITEM_OVERHEAD_BYTES;
@@ -127,7 +142,8 @@ mod tests {
         let memory = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), 256 << 20));
         let admission = Admission::new(PROPOSAL_WINDOW_BYTES, Arc::clone(&memory));
         let fill_window = || -> Vec<_> {
-            std::iter::from_fn(|| admission.try_admit_proposal(1_000_000, true)).collect()
+            std::iter::from_fn(|| admission.try_admit_proposal(1_000_000, ProposalRoute::Direct))
+                .collect()
         };
         let permits = fill_window();
         assert_eq!(permits.len(), 67);
@@ -141,16 +157,17 @@ mod tests {
     }
 
     #[test]
-    fn two_followers_forward_no_more_than_leader_under_pressure_accepts() {
-        for limit in [256 << 20, 1 << 30] {
+    fn followers_forward_no_more_than_leader_under_pressure_accepts() {
+        for (limit, follower_count) in [(256 << 20, 2), (256 << 20, 4), (1 << 30, 2)] {
+            let route = ProposalRoute::Forwarded { follower_count };
             let memory = Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), limit));
             let admission = Admission::new(PROPOSAL_WINDOW_BYTES, Arc::clone(&memory));
             let permits: Vec<_> =
-                std::iter::from_fn(|| admission.try_admit_proposal(1_000_000, false)).collect();
+                std::iter::from_fn(|| admission.try_admit_proposal(1_000_000, route)).collect();
             let forwarded_bytes = 1_000_000 * permits.len() as u64;
 
             let _index = ClientBudget::new(&memory, "").force_reserve(MemoryAccount::Index, limit);
-            assert!(2 * forwarded_bytes <= 4 * queue_allowance(&memory));
+            assert!(follower_count * forwarded_bytes <= 4 * queue_allowance(&memory));
         }
     }
 
@@ -158,7 +175,8 @@ mod tests {
     fn proposal_window_limits_small_writes_to_half_of_raft_queue() {
         let admission = Admission::new(PROPOSAL_WINDOW_BYTES, MemoryBudget::for_tests());
         let permits: Vec<_> =
-            std::iter::from_fn(|| admission.try_admit_proposal(20, true)).collect();
+            std::iter::from_fn(|| admission.try_admit_proposal(20, ProposalRoute::Direct))
+                .collect();
         assert_eq!(permits.len(), PROPOSALS_WAITING_MAX / 2);
     }
 }

@@ -24,7 +24,7 @@ use mainstay_types::{Index, MemberId, Term, Version};
 use prost::Message;
 use tokio::sync::oneshot;
 
-use crate::admission::ProposalPermit;
+use crate::admission::{ProposalPermit, ProposalRoute};
 use crate::apply::view_slot::ViewSummary;
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::delays::RecentDelays;
@@ -354,9 +354,18 @@ impl MemberHandle {
         }
 
         self.check_apply_backlog()?;
-        match self.shared.admission.try_admit_proposal(data.len(), self.shared.is_leader()) {
+        match self.shared.admission.try_admit_proposal(data.len(), self.proposal_route()) {
             Some(permit) => self.queue_proposal(id, data, permit).map(NewProposal::Queued),
             None => Ok(NewProposal::Blocked { id, data }),
+        }
+    }
+
+    fn proposal_route(&self) -> ProposalRoute {
+        let member_count = self.shared.published.membership().members().len() as u64;
+        if self.shared.is_leader() || member_count <= 1 {
+            ProposalRoute::Direct
+        } else {
+            ProposalRoute::Forwarded { follower_count: member_count - 1 }
         }
     }
 
@@ -370,8 +379,7 @@ impl MemberHandle {
             NewProposal::Blocked { id, data } => (id, data),
         };
 
-        let permit_future =
-            self.shared.admission.admit_proposal(data.len(), self.shared.is_leader());
+        let permit_future = self.shared.admission.admit_proposal(data.len(), self.proposal_route());
         // Boxed so that this rare path does not enlarge the future of every write.
         let result = Box::pin(tokio::time::timeout(self.request_timeout(), permit_future)).await;
         let Ok(permit) = result else {
