@@ -27,6 +27,9 @@ pub enum VolumeState {
 pub enum PeerHostState {
     /// The host has no volume.
     Absent,
+    /// The host is not running, and an administrator has deleted its volume. Nothing is known about
+    /// the contents of any replacement.
+    Discarded,
     /// The host does not respond, so nothing is known about its data.
     Unknown,
     /// The host's supervisor is waiting with [`VolumeState::New`].
@@ -311,8 +314,11 @@ fn plan_scale_down(view: &SupervisorView, leader_id: u64) -> SupervisorStep {
 
 fn diagnose_missing_quorum(view: &SupervisorView) -> SupervisorWaitReason {
     let hosts = view.voters().filter_map(|member| member.host);
-    let (lost_hosts, remaining_hosts): (Vec<usize>, Vec<usize>) =
-        hosts.partition(|host| view.peers[*host].lacks_usable_member());
+    let is_lost = |host: &usize| match view.peers[*host] {
+        PeerHostState::Absent | PeerHostState::Discarded => true,
+        state => state.lacks_usable_member(),
+    };
+    let (lost_hosts, remaining_hosts): (Vec<usize>, Vec<usize>) = hosts.partition(is_lost);
     let rank_host = |host: &usize| match view.peers[*host] {
         PeerHostState::Survivor(index) => Some((index, Reverse(*host))),
         _ => None,

@@ -369,6 +369,26 @@ fn plan_startup(
 }
 
 #[test]
+fn survivor_offers_recovery_once_other_volumes_are_deleted() {
+    let voter = |host| SupervisedMember { id: host as u64, host: Some(host), is_learner: false };
+    for (last_peer, reason) in [
+        (PeerHostState::Discarded, SupervisorWaitReason::QuorumLost(vec![0, 2])),
+        (PeerHostState::Unknown, SupervisorWaitReason::NoQuorum(vec![2])),
+    ] {
+        let step = next_step(&SupervisorView {
+            local_host: 1,
+            volume: VolumeState::Member(1),
+            desired_size: Some(3),
+            peers: vec![PeerHostState::Absent, PeerHostState::Survivor(9), last_peer],
+            has_quorum: false,
+            members: (0..3).map(voter).collect(),
+            is_leader: false,
+        });
+        assert_eq!(step, SupervisorStep::Wait(reason));
+    }
+}
+
+#[test]
 fn diverged_member_is_replaced_only_after_removal() {
     let plan_with_members =
         |members| plan_startup(VolumeState::Diverged(7), [PeerHostState::New; 3], members);

@@ -20,6 +20,7 @@ use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use futures_util::future::join_all;
 use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_env_os::StopSignals;
 use mainstay_operator_plan::supervisor::{
@@ -350,18 +351,16 @@ impl<'a> Supervisor<'a> {
         let (mut view, quorum) = self.hosts.observe_hosts(volume).await;
         view.desired_size = desired_size;
 
-        // An unreachable host without a volume claim cannot hold any data.
-        if volume == VolumeState::New
+        // Kubernetes may know that an unreachable host has no data.
+        if quorum.is_none()
             && let Some(stateful_set) = &self.stateful_set
         {
-            for (host, peer) in self.settings.hosts.iter().zip(&mut view.peers) {
-                if quorum.is_none()
-                    && *peer == PeerHostState::Unknown
-                    && stateful_set.lacks_volume_claim(&host.name).await
-                {
-                    *peer = PeerHostState::Absent;
-                }
-            }
+            let hosts = self.settings.hosts.iter().zip(view.peers);
+            let queries = hosts.map(async |(host, state)| match state {
+                PeerHostState::Unknown => stateful_set.observe_volume(&host.name).await,
+                state => state,
+            });
+            view.peers = join_all(queries).await;
         }
         (view, quorum)
     }
@@ -457,6 +456,12 @@ impl<'a> Supervisor<'a> {
             SupervisorWaitReason::NoQuorum(hosts) if hosts.is_empty() => {
                 "waiting for a quorum".into()
             }
+            SupervisorWaitReason::NoQuorum(hosts) if self.stateful_set.is_some() => format!(
+                "waiting for a quorum: {} do not respond. Start them. Only if their volumes are \
+                 lost permanently, delete their claims and then their pods, as the chart's README \
+                 describes. This log will then offer a recovery",
+                join_host_names(hosts)
+            ),
             SupervisorWaitReason::RemovalUnsafe => {
                 "the cluster will shrink once the remaining members are up".into()
             }
