@@ -45,6 +45,8 @@ pub(crate) struct OperatorArgs {
 pub(crate) enum OperatorCommand {
     /// Print the operator's CustomResourceDefinitions.
     Crds,
+    /// Generate one of the Helm chart's Secrets, unless it exists. Runs in a pod.
+    CreateSecret(crate::chart_secrets::CreateSecretArgs),
     /// Run an etcd member and keep it in its cluster. Does not require a running operator.
     ///
     /// The hosts of the cluster are listed in the member's --initial-cluster. A host with an empty

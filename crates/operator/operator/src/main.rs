@@ -21,6 +21,7 @@ mod agent;
 mod api;
 mod archive;
 mod backups;
+mod chart_secrets;
 mod container;
 mod context;
 mod controller;
@@ -81,6 +82,7 @@ fn main() -> ExitCode {
         .init();
 
     let result = match flags.command {
+        Some(OperatorCommand::CreateSecret(args)) => return chart_secrets::run(&args),
         Some(OperatorCommand::Crds) => print_crds(),
         Some(OperatorCommand::Runbook(runbook)) => return runbook.run(),
         Some(OperatorCommand::Supervise(flags)) => return supervisor::run(&flags),
