@@ -1,27 +1,50 @@
-{{- if .Values.networkPolicy.enabled -}}
+{{- include "mainstay.init" . }}
+{{- $policy := .Values.networkPolicy }}
+{{- $ports := .Values.containerPorts }}
+{{- $members := dict "matchLabels" .Etcd.selector | toJson }}
+{{- if $policy.enabled -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "etcd.name" . }}
-  {{- include "etcd.metadata" . | nindent 2 }}
+  {{- include "mainstay.metadata" (dict "root" .) }}
 spec:
-  podSelector:
-    matchLabels:
-      {{- include "etcd.selector" . | nindent 6 }}
-  policyTypes: [Ingress]
+  podSelector: {{ $members }}
+  policyTypes: [Ingress, Egress]
   ingress:
-  - ports: [{port: 2380}]
+  - ports: [{port: {{ $ports.client }}}]
+    {{- if not $policy.allowExternal }}
     from:
-    - podSelector:
+    - podSelector: {matchLabels: {{ dict (print .Etcd.name "-client") "true" | toJson }}}
+    {{- if $policy.ingressNSMatchLabels }}
+    - namespaceSelector:
         matchLabels:
-          {{- include "etcd.selector" . | nindent 10 }}
-  - ports: [{port: 2379}]
-    from:
-    - podSelector:
+          {{- range $label, $value := $policy.ingressNSMatchLabels }}
+          {{ quote $label }}: {{ quote $value }}
+          {{- end }}
+      {{- with $policy.ingressNSPodMatchLabels }}
+      podSelector:
         matchLabels:
-          {{- include "etcd.release" . | nindent 10 }}
-    {{- range .Values.networkPolicy.clients }}
-    - {{ toJson . }}
+          {{- range $label, $value := . }}
+          {{ quote $label }}: {{ quote $value }}
+          {{- end }}
+      {{- end }}
     {{- end }}
-  - ports: [{port: 2381}]
+    {{- end }}
+  - from: [{podSelector: {{ $members }}}]
+  {{- if .Values.metrics.enabled }}
+  - ports: [{port: {{ $ports.metrics }}}]
+  {{- end }}
+  {{- range $policy.extraIngress }}
+  - {{ toJson . }}
+  {{- end }}
+  egress:
+  {{- if $policy.allowExternalEgress }}
+  - {}
+  {{- else }}
+  - to: [{podSelector: {{ $members }}}]
+  - ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
+  {{- range $policy.extraEgress }}
+  - {{ toJson . }}
+  {{- end }}
+  {{- end }}
 {{- end }}

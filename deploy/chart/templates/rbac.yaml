@@ -1,36 +1,38 @@
-{{- $name := include "etcd.name" . -}}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}
-  annotations: {{ toJson .Values.serviceAccountAnnotations }}
-  {{- include "etcd.metadata" . | nindent 2 }}
-automountServiceAccountToken: false
----
+{{- include "mainstay.init" . }}
+{{- $name := .Etcd.name }}
+{{- $account := .Values.serviceAccount -}}
 # Lets a pod read the desired number of members and find out which volumes exist.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}
-  {{- include "etcd.metadata" . | nindent 2 }}
+  {{- include "mainstay.metadata" (dict "root" .) }}
 rules:
 - apiGroups: [apps]
   resources: [statefulsets/scale]
   resourceNames: [{{ $name }}]
   verbs: [get]
+{{- range $resource, $prefix := dict "pods" $name "persistentvolumeclaims" (print "data-" $name) }}
 - apiGroups: [""]
-  resources: [persistentvolumeclaims]
+  resources: [{{ $resource }}]
   resourceNames:
   {{- range until 7 }}
-  - data-{{ $name }}-{{ . }}
+  - {{ $prefix }}-{{ . }}
   {{- end }}
   verbs: [get]
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}
-  {{- include "etcd.metadata" . | nindent 2 }}
+  {{- include "mainstay.metadata" (dict "root" .) }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:
-- {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}
+- {kind: ServiceAccount, name: {{ quote .Etcd.serviceAccount }}, namespace: {{ quote .Etcd.namespace }}}
+{{- if $account.create }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "mainstay.metadata" (dict "root" . "name" .Etcd.serviceAccount "labels" $account.labels "annotations" $account.annotations) }}
+automountServiceAccountToken: {{ any $account.automountServiceAccountToken }}
+{{- end }}

@@ -1,46 +1,38 @@
-{{- $name := include "etcd.name" . -}}
+{{- include "mainstay.init" . }}
+{{- $name := print .Etcd.name "-test" }}
+{{- $labels := dict "app.kubernetes.io/name" $name "app.kubernetes.io/component" "test" (print .Etcd.name "-client") "true" -}}
 # `helm test` checks that every member serves a linearizable read, which a learner cannot.
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ $name }}-test
-  namespace: {{ .Release.Namespace | quote }}
-  labels:
-    {{- include "etcd.release" . | nindent 4 }}
-    app.kubernetes.io/component: test
-  annotations: {helm.sh/hook: test}
+  {{- include "mainstay.metadata" (dict "root" . "name" $name "labels" $labels "annotations" (dict "helm.sh/hook" "test")) }}
 spec:
-  {{- include "etcd.pod" . | nindent 2 }}
+  {{- include "mainstay.pod" . | nindent 2 }}
   restartPolicy: Never
   automountServiceAccountToken: false
   containers:
   - name: health
-    {{- include "etcd.image" . | nindent 4 }}
+    {{- include "mainstay.container" . | nindent 4 }}
     command:
     - etcdctl
     - endpoint
     - health
     - --write-out=table
     - --command-timeout=40s
-    - --endpoints={{ include "etcd.endpoints" . }}
-    {{- if .Values.tls.client.enabled }}
-    - --cacert=/tls/ca.crt
-    - --cert=/tls/tls.crt
-    - --key=/tls/tls.key
+    - --endpoints={{ include "mainstay.endpoints" . }}
+    {{- range include "mainstay.clientFlags" . | splitList " " | compact }}
+    - {{ . }}
     {{- end }}
-    resources:
-      requests: {cpu: 10m, memory: 32Mi}
-      limits: {memory: 128Mi}
-    {{- with include "etcd.passwordSecret" . }}
+    resources: {{ include "mainstay.toolResources" . }}
+    {{- with .Etcd.secrets.password }}
     env:
     - {name: ETCDCTL_USER, value: root}
     - name: ETCDCTL_PASSWORD
-      valueFrom: {secretKeyRef: {name: {{ quote . }}, key: etcd-root-password}}
+      valueFrom: {secretKeyRef: {name: {{ quote .name }}, key: {{ quote .files.password }}}}
     {{- end }}
-  {{- if .Values.tls.client.enabled }}
+  {{- with .Etcd.secrets.client }}
     volumeMounts:
-    - {name: tls, mountPath: /tls, readOnly: true}
+    - {name: tls, mountPath: /etc/etcd/client, readOnly: true}
   volumes:
-  - name: tls
-    secret: {secretName: {{ .Values.tls.client.existingSecret | default (printf "%s-client-tls" $name) }}}
+  - {name: tls, secret: {secretName: {{ quote .name }}}}
   {{- end }}

@@ -1,13 +1,24 @@
 # A template with the names, labels, user and directories of a release of Bitnami's chart 12, and
-# with upstream etcd. It has none of that chart's scripts.
+# with upstream etcd. With the value version8, it imitates chart 8 without authentication.
+{{- $component := empty .Values.version8 | ternary ", app.kubernetes.io/component: etcd" "" }}
+{{- $labels := printf "{app.kubernetes.io/name: etcd, app.kubernetes.io/instance: etcd%s}" $component }}
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: etcd}
+{{- if not .Values.version8 }}
 ---
 apiVersion: v1
 kind: Secret
 metadata: {name: etcd}
 stringData: {etcd-root-password: former}
+{{- end }}
+{{- if .Values.jwt }}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: etcd-jwt-token}
+data: {jwt-token.pem: {{ genPrivateKey "rsa" | b64enc }}}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -16,7 +27,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   ports: [{name: client, port: 2379}, {name: peer, port: 2380}]
-  selector: {app.kubernetes.io/name: etcd, app.kubernetes.io/instance: etcd, app.kubernetes.io/component: etcd}
+  selector: {{ $labels }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -26,10 +37,10 @@ spec:
   serviceName: etcd-headless
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app.kubernetes.io/name: etcd, app.kubernetes.io/instance: etcd, app.kubernetes.io/component: etcd}
+    matchLabels: {{ $labels }}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: etcd, app.kubernetes.io/instance: etcd, app.kubernetes.io/component: etcd}
+      labels: {{ $labels }}
     spec:
       serviceAccountName: etcd
       enableServiceLinks: false
@@ -51,7 +62,24 @@ spec:
           value: {{ range until 3 }}etcd-{{ . }}=http://etcd-{{ . }}.{{ $domain }}:2380,{{ end }}
         ports: [{name: client, containerPort: 2379}, {name: peer, containerPort: 2380}]
         readinessProbe: {httpGet: {path: /health, port: client}, periodSeconds: 2}
-        volumeMounts: [{name: data, mountPath: /bitnami/etcd}]
+        volumeMounts:
+        - {name: data, mountPath: /bitnami/etcd}
+      {{- if .Values.version8 }}
+        - {name: shell, mountPath: /busybox}
+        - {name: client, mountPath: /etcdctl}
+        # Up to chart 10, a pod removes its member when it stops.
+        lifecycle:
+          preStop:
+            exec:
+              command:
+              - /busybox
+              - sh
+              - -c
+              - /etcdctl member remove `/etcdctl member list | /busybox grep ", $ETCD_NAME," | /busybox cut -d, -f1`
+      volumes:
+      - {name: shell, hostPath: {path: /opt/tools/debian/usr/bin/busybox}}
+      - {name: client, hostPath: {path: /usr/local/bin/client}}
+      {{- end }}
   volumeClaimTemplates:
   - apiVersion: v1
     kind: PersistentVolumeClaim

@@ -19,7 +19,8 @@ extraVolumeMounts: [{name: archive, mountPath: /archive}]
 ";
 const HELM_UPGRADE: &str = "helm upgrade etcd chart --reuse-values";
 const WAIT_FOR_POD_DELETION: &str =
-    "kubectl wait --for=delete --timeout=10m pod -l app.kubernetes.io/component=etcd";
+    "kubectl wait --for=delete --timeout=10m pod -l app.kubernetes.io/name=etcd";
+const GET_SECRET_DATA: &str = "kubectl get secret -l '!owner' -o jsonpath='{.items[*].data}'";
 const HEADLESS_SERVICE_DOMAIN: &str = "etcd-headless.default.svc.cluster.local";
 
 /// A host with `helm` and the chart.
@@ -95,7 +96,7 @@ impl HelmHost {
 
     /// Waits until there are `size` pods, all ready, and as many voters. Returns the member list.
     fn wait_for_cluster_size(&self, size: usize) -> String {
-        let get_pods_command = "kubectl get pods --no-headers -l app.kubernetes.io/component=etcd";
+        let get_pods_command = "kubectl get pods --no-headers -l app.kubernetes.io/name=etcd";
         let is_ready = |line: &str| line.contains("1/1") && line.contains("Running");
         self.retry_until(get_pods_command, |pods| {
             pods.lines().count() == size && pods.lines().all(is_ready)
@@ -166,6 +167,39 @@ impl HelmHost {
         self.shell("pkill -KILL -f '^mainstay-operator supervise'");
     }
 
+    /// Runs a command that must fail with `advice`, and without creating a revision of the release.
+    fn assert_refused(&self, command: &str, advice: &str) -> String {
+        let history_before = self.shell("helm history etcd");
+        let output = self.shell(&format!("! {command} 2>&1"));
+        assert!(output.contains(advice), "{output}");
+        assert_eq!(self.shell("helm history etcd"), history_before);
+        output
+    }
+
+    /// Writes a chart that imitates Bitnami's into `directory`.
+    fn write_former_chart(&self, directory: &str) {
+        self.shell(&format!("mkdir -p {directory}/templates"));
+        self.write_file(
+            &format!("{directory}/Chart.yaml"),
+            "{apiVersion: v2, name: etcd, version: 1.0.0}",
+        );
+        self.write_file(
+            &format!("{directory}/templates/all.yaml"),
+            include_str!("bitnami-layout.yaml"),
+        );
+    }
+
+    fn write_file(&self, name: &str, content: &str) {
+        let path = self.testbed.hosts[0].path("/root").join(name);
+        fs::write(path, content).expect("the file is writable");
+    }
+
+    /// Waits until upstream etcd has set its cluster version, which Mainstay must then preserve.
+    fn wait_for_former_cluster_version(&self) {
+        let command = format!("curl -s etcd-0.{HEADLESS_SERVICE_DOMAIN}:2379/version");
+        self.retry_until(&command, |version| version.contains(r#""etcdcluster":"3.5.0""#));
+    }
+
     fn uninstall(&self) {
         self.shell("helm uninstall etcd --wait && kubectl delete pod,pvc,secret --all");
     }
@@ -200,16 +234,16 @@ pub(crate) fn replace_deleted_volume(host: &HelmHost) {
 
 pub(crate) fn resize_cluster(host: &HelmHost) {
     host.write_during(|| {
-        host.shell(&format!("{HELM_UPGRADE} --set replicas=5"));
+        host.shell(&format!("{HELM_UPGRADE} --set replicaCount=5"));
         host.retry_until(&host.client_command("member list"), |list| list.lines().count() > 3);
         host.kill_all_supervisors();
         host.wait_for_cluster_size(5);
-        host.shell(&format!("{HELM_UPGRADE} --set replicas=3"));
+        host.shell(&format!("{HELM_UPGRADE} --set replicaCount=3"));
         host.kill_all_supervisors();
         host.wait_for_cluster_size(3);
         // Growing back to three members reuses the volumes of the removed members.
         for size in [1, 3] {
-            host.shell(&format!("{HELM_UPGRADE} --set replicas={size}"));
+            host.shell(&format!("{HELM_UPGRADE} --set replicaCount={size}"));
             host.wait_for_cluster_size(size);
         }
     });
@@ -218,9 +252,9 @@ pub(crate) fn resize_cluster(host: &HelmHost) {
 
 pub(crate) fn scale_to_zero_and_back(host: &HelmHost) {
     let members_before = host.wait_for_cluster_size(3);
-    host.shell(&format!("{HELM_UPGRADE} --set replicas=0"));
+    host.shell(&format!("{HELM_UPGRADE} --set replicaCount=0"));
     host.shell(WAIT_FOR_POD_DELETION);
-    host.shell(&format!("{HELM_UPGRADE} --set replicas=3"));
+    host.shell(&format!("{HELM_UPGRADE} --set replicaCount=3"));
     assert_eq!(host.wait_for_cluster_size(3), members_before);
 }
 
@@ -228,7 +262,7 @@ pub(crate) fn upgrade_release(host: &HelmHost) {
     host.retry_until(&host.client_command("endpoint health"), |_| true);
     let members_before = host.wait_for_cluster_size(3);
     let errors = host.write_during(|| {
-        host.shell(&format!("{HELM_UPGRADE} --set compaction.retention=2h"));
+        host.shell(&format!("{HELM_UPGRADE} --set autoCompactionRetention=2h"));
         host.shell("kubectl rollout status statefulset/etcd");
     });
     let members_after = host.wait_for_cluster_size(3);
@@ -236,11 +270,34 @@ pub(crate) fn upgrade_release(host: &HelmHost) {
     assert_eq!(members_after, members_before);
 }
 
+pub(crate) fn upgrade_with_member_down(host: &HelmHost) {
+    host.shell("kubectl cordon node-1 && kubectl delete pod etcd-0");
+    host.shell(
+        "kubectl wait statefulset/etcd --timeout=10m --for=jsonpath='{.status.readyReplicas}'=2",
+    );
+    let restart_command = format!("{HELM_UPGRADE} --set podAnnotations.round=two");
+
+    // A change that restarts no pod is accepted.
+    host.shell(&format!("{HELM_UPGRADE} --set service.annotations.round=two"));
+    let refusal = host.assert_refused(&restart_command, "only 2 of 3 members are ready");
+
+    // The partition keeps the forced upgrade from stopping the two remaining members.
+    let (_, override_flag) = refusal.split_once(", add ").expect("the error names the override");
+    host.shell(&format!(
+        "{restart_command} --set updateStrategy.rollingUpdate.partition=3 {override_flag}"
+    ));
+    // The override is still among the values, but has expired.
+    host.assert_refused(&format!("{HELM_UPGRADE} --set image.tag=typo"), "only 2 of 3");
+
+    host.shell("kubectl uncordon node-1");
+    host.write_during(|| drop(host.wait_for_cluster_size(3)));
+}
+
 pub(crate) fn recover_lost_quorum(host: &HelmHost) {
     // Wait until all members have every write, so that recovering from any one loses nothing.
     host.retry_until(&host.client_command("endpoint health"), |_| true);
+    host.shell("kubectl cordon node-1");
     host.delete_volumes("{0,1}");
-    host.retry_until("kubectl logs etcd-0", |log| log.contains("data is on etcd-2"));
 
     let advice = "may lack the latest writes, run: ";
     let log = host.retry_until("kubectl logs etcd-2", |log| log.contains(advice));
@@ -249,6 +306,9 @@ pub(crate) fn recover_lost_quorum(host: &HelmHost) {
             .find_map(|line| Some(line.split_once(advice)?.1))
             .expect("the log suggests a command"),
     );
+    host.assert_no_writes_lost();
+
+    host.shell("kubectl uncordon node-1");
     host.write_during(|| drop(host.wait_for_cluster_size(3)));
 }
 
@@ -278,7 +338,8 @@ pub(crate) fn restore_snapshot(host: &HelmHost) {
     host.uninstall();
     host.shell(
         "helm install etcd chart --set restore.snapshot=/var/lib/etcd/snapshot.db \
-         --set auth.rootPassword=secret,tls.client.enabled=true,tls.client.requireCertificate=true \
+         --set auth.rbac.rootPassword=secret \
+         --set auth.client.secureTransport=true,auth.client.enableAuthentication=true \
          --set 'extraFlags={--bcrypt-cost=4}'",
     );
     host.retry_until("kubectl cp saved.db etcd-0:/var/lib/etcd/snapshot.db", |_| true);
@@ -291,22 +352,106 @@ pub(crate) fn restore_snapshot(host: &HelmHost) {
     host.retry_until(&host.client_command("auth status"), |status| status.contains("true"));
 }
 
+pub(crate) fn roll_back_after_password_change(host: &HelmHost) {
+    let change_command = host.client_command("user passwd root --interactive=false");
+    host.shell(&format!("echo second | {change_command}"));
+    host.shell(
+        r#"kubectl patch secret etcd -p '{"stringData": {"etcd-root-password": "second"}}'"#,
+    );
+    *host.client_flags.lock().expect("the lock is not poisoned") =
+        "--user root:second --cacert ca.crt --cert tls.crt --key tls.key";
+
+    let secrets_before = host.shell(GET_SECRET_DATA);
+    host.shell(&format!("{HELM_UPGRADE} --set auth.rbac.rootPassword=second"));
+    host.shell("helm rollback etcd");
+    assert_eq!(host.shell(GET_SECRET_DATA), secrets_before);
+}
+
+/// Replaces the dependency of a parent chart that has values like Milvus', while a client writes.
+pub(crate) fn migrate_parent_chart(host: &HelmHost) {
+    host.write_former_chart("parent/charts/etcd");
+    host.write_file("parent/Chart.yaml", "{apiVersion: v2, name: parent, version: 1.0.0}");
+    host.write_file(
+        "parent/values.yaml",
+        "etcd: {name: etcd, replicaCount: 3, service: {port: 2379}, auth: {rbac: {create: false}}, \
+         volumePermissions: {enabled: true}}",
+    );
+    let image = host.testbed.initial_image();
+    host.shell(&format!(
+        "helm install etcd parent --server-side=false --set etcd.version8=true,etcd.image={image}"
+    ));
+    let members_before = host.wait_for_cluster_size(3);
+    host.wait_for_former_cluster_version();
+
+    host.shell("rm -r parent/charts/etcd && cp -r chart parent/charts/etcd");
+    let upgrade_command = "helm upgrade etcd parent --reset-values";
+    for (values, advice) in [
+        ("persistence.size=9Gi", "set persistence.size=8Gi"),
+        ("persistence.storageClass=fast", "persistence.storageClass cannot change"),
+        ("persistence.enabled=false", "set persistence.enabled=true"),
+        ("replicaCount=1", "set replicaCount=3"),
+        ("auth.client.secureTransport=true", "set auth.client.secureTransport=false"),
+    ] {
+        host.assert_refused(&format!("{upgrade_command} --set etcd.{values}"), advice);
+    }
+
+    host.write_during(|| {
+        host.shell(upgrade_command);
+        host.shell("kubectl rollout status statefulset/etcd --timeout=15m");
+    });
+    // The former pods have removed their members, which have joined again with new IDs.
+    assert_ne!(host.wait_for_cluster_size(3), members_before);
+    host.wait_for_former_cluster_version();
+    host.shell("helm test etcd");
+    host.shell("client --endpoints etcd.default.svc.cluster.local:2379 endpoint health");
+}
+
+/// Applies the output of `helm template` as Argo CD does, with every kind of generated Secret.
+pub(crate) fn apply_template_twice(host: &HelmHost) {
+    host.uninstall();
+    host.acknowledged_keys.lock().expect("the lock is not poisoned").clear();
+    let apply = || {
+        host.shell(
+            "helm template etcd chart --skip-tests --set persistence.enabled=false \
+             --set auth.rbac.create=true,auth.client.secureTransport=true \
+             --set 'extraFlags={--bcrypt-cost=4}' | kubectl apply -f -",
+        );
+        host.shell("kubectl wait --for=condition=complete --timeout=10m job --all");
+        host.shell(GET_SECRET_DATA)
+    };
+    let secrets_before = apply();
+
+    for file in ["client/ca.crt", "password/etcd-root-password"] {
+        let command = format!("kubectl exec etcd-0 -- cat /etc/etcd/{file} >$(basename {file})");
+        host.retry_until(&command, |_| true);
+    }
+    *host.client_flags.lock().expect("the lock is not poisoned") =
+        "--user root:$(cat etcd-root-password) --cacert ca.crt";
+    host.wait_for_cluster_size(3);
+
+    host.write_during(|| {
+        host.shell("kubectl delete job --all");
+        assert_eq!(apply(), secrets_before);
+        host.shell("kubectl delete pod etcd-0");
+        host.wait_for_cluster_size(3);
+    });
+}
+
 /// Migrates from Bitnami's chart and rolls back again, following `docs/from-bitnami.md`.
 pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
     host.uninstall();
     host.acknowledged_keys.lock().expect("the lock is not poisoned").clear();
 
-    host.shell("mkdir -p former/templates; echo '{apiVersion: v2, name: etcd, version: 12.0.0}' >former/Chart.yaml");
-    let template = host.testbed.hosts[0].path("/root/former/templates/all.yaml");
-    fs::write(template, include_str!("bitnami-layout.yaml")).expect("the file is writable");
+    host.write_former_chart("former");
     let image = host.testbed.initial_image();
-    host.shell(&format!("helm install etcd former --server-side=false --set image={image}"));
+    host.shell(&format!(
+        "helm install etcd former --server-side=false --set jwt=true,image={image}"
+    ));
     *host.client_flags.lock().expect("the lock is not poisoned") = "--user root:former";
     let members_before = host.wait_for_cluster_size(3);
+    let secrets_before = host.shell(GET_SECRET_DATA);
 
-    // Wait until the new cluster has set its cluster version, which Mainstay must then preserve.
-    let get_version_command = format!("curl -s etcd-0.{HEADLESS_SERVICE_DOMAIN}:2379/version");
-    host.retry_until(&get_version_command, |version| version.contains(r#""etcdcluster":"3.5.0""#));
+    host.wait_for_former_cluster_version();
     host.shell(&format!(
         "{} && {}",
         host.client_command("user add root:former"),
@@ -318,14 +463,19 @@ pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
     // The chart rejects unsafe upgrades and explains what to change.
     let upgrade_command = "helm upgrade etcd chart --reset-values";
     let migrate_command =
-        format!("{upgrade_command} --set auth.enabled=true,tls.peer.enabled=false");
+        format!("{upgrade_command} --set auth.rbac.create=true,auth.peer.secureTransport=false");
     for (command, advice) in [
-        (format!("{upgrade_command} --set auth.enabled=true"), "set tls.peer.enabled=false"),
-        (format!("{upgrade_command} --set tls.peer.enabled=false"), "set auth.enabled=true"),
+        (
+            format!("{upgrade_command} --set auth.rbac.create=true"),
+            "set auth.peer.secureTransport=false",
+        ),
+        (
+            format!("{upgrade_command} --set auth.peer.secureTransport=false"),
+            "set auth.rbac.create=true",
+        ),
         (migrate_command.clone(), "--replicas=0"),
     ] {
-        let error_output = host.shell(&format!("! {command} 2>&1"));
-        assert!(error_output.contains(advice), "{error_output}");
+        host.assert_refused(&command, advice);
     }
 
     // Migrate to Mainstay and roll back. The membership must survive both steps.
@@ -336,6 +486,7 @@ pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
         host.shell(WAIT_FOR_POD_DELETION);
         host.shell(command);
         assert_eq!(host.wait_for_cluster_size(3), members_before);
+        assert_eq!(host.shell(GET_SECRET_DATA), secrets_before);
         let all_members_run_version = |status: &str| status.matches(version).count() == 3;
         host.write_during(|| {
             drop(host.retry_until(&host.client_command("endpoint status"), all_members_run_version))

@@ -210,8 +210,18 @@ fn helm_chart_keeps_writes_across_resize_upgrade_and_restore() {
     );
     host.run_scenario("zero replicas and back", chart::scale_to_zero_and_back);
     host.run_scenario("upgrade", chart::upgrade_release);
-    host.run_scenario("two volumes lost simultaneously", chart::recover_lost_quorum);
+    host.run_scenario("upgrade with a member down", chart::upgrade_with_member_down);
+    host.run_scenario("two volumes lost, and their pods unschedulable", chart::recover_lost_quorum);
     host.run_scenario("restore from the archive", chart::restore_archive);
     host.run_scenario("restore from a snapshot, with TLS and a password", chart::restore_snapshot);
-    host.run_scenario("from Bitnami's layout and back", chart::migrate_from_bitnami);
+    host.run_scenario("rollback after a password change", chart::roll_back_after_password_change);
+}
+
+#[test]
+#[ignore = "soak: one host for many minutes"]
+fn helm_chart_replaces_bitnami_and_can_be_rendered_repeatedly() {
+    let Some(host) = chart::HelmHost::start() else { return };
+    host.run_scenario("a parent chart, from Bitnami's version 8", chart::migrate_parent_chart);
+    host.run_scenario("from Bitnami's version 12 and back", chart::migrate_from_bitnami);
+    host.run_scenario("helm template twice, without persistence", chart::apply_template_twice);
 }

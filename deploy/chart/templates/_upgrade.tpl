@@ -1,0 +1,109 @@
+{{/* Checks that apply to every upgrade. checks.yaml calls them. */}}
+
+{{- define "mainstay.checkSecrets" }}
+  {{- $name := .Etcd.name }}
+  {{- $rbac := .Values.auth.rbac }}
+  {{- $password := dig "data" "etcd-root-password" "" (lookup "v1" "Secret" .Etcd.namespace $name) }}
+  {{- if and $password (not $rbac.create) }}
+    {{- fail (printf "the Secret %s has a root password: set auth.rbac.create=true. If `etcdctl auth status` confirms that authentication is off, save the password for older backups and delete that Secret" $name) }}
+  {{- end }}
+  {{- if and $password $rbac.rootPassword (not $rbac.existingSecret) (ne $password (include "mainstay.string" $rbac.rootPassword | b64enc)) }}
+    {{- fail (printf "auth.rbac.rootPassword differs from the password in the Secret %s: the chart's README explains how to change it" $name) }}
+  {{- end }}
+
+  {{- range $secret := .Etcd.secrets }}
+    {{- with $data := (lookup "v1" "Secret" $.Etcd.namespace $secret.name).data }}
+      {{- range $secret.files }}
+        {{- if not (hasKey $data .) }}
+          {{- fail (printf "the Secret %s lacks the key %s: add it, or correct the file names in auth. Its keys are %s" $secret.name . (keys $data | sortAlpha | join ", ")) }}
+        {{- end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* A sidecar may name a volume of Bitnami's chart. Kubernetes would notice only after stopping a pod. */}}
+{{- define "mainstay.checkVolumeMounts" }}
+  {{- $pod := (include "mainstay.podTemplate" . | fromYaml).spec }}
+  {{- $volumes := list "data" }}
+  {{- range $pod.volumes }}{{ $volumes = append $volumes .name }}{{ end }}
+  {{- range $container := concat $pod.containers ($pod.initContainers | default list) }}
+    {{- range .volumeMounts }}
+      {{- if not (has .name $volumes) }}
+        {{- fail (printf "the container %s mounts the unknown volume %s: add it to extraVolumes" $container.name .name) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- define "mainstay.checkPeerURL" }}
+  {{- with .Live.env.ETCD_INITIAL_ADVERTISE_PEER_URLS }}
+    {{- $suffix := printf ".%s:%v" $.Etcd.domain $.Values.containerPorts.peer }}
+    {{- if not (and (hasPrefix (print $.Etcd.peerScheme ":") .) (hasSuffix $suffix .)) }}
+      {{- fail (printf "the members know each other as %s, which cannot change: set auth.peer.secureTransport=%t, and keep clusterDomain and containerPorts.peer" . (hasPrefix "https" .)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* Under another name, the release would replace its cluster with an empty one. */}}
+{{- define "mainstay.checkRename" }}
+  {{- range .Live.allStatefulSets }}
+    {{- $isInRelease := eq $.Release.Name (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) }}
+    {{- $isThisChart := or $.Chart.IsRoot (eq $.Chart.Name (dig "metadata" "labels" "app.kubernetes.io/name" "" .)) }}
+    {{- if and $isInRelease $isThisChart (eq (first .spec.template.spec.containers).name "etcd") }}
+      {{- fail (printf "the cluster cannot be renamed to %s: set fullnameOverride=%s" $.Etcd.name .metadata.name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- define "mainstay.checkClaims" }}
+  {{- $liveClaims := .Live.statefulSet.spec.volumeClaimTemplates | default list }}
+  {{- if ne (empty $liveClaims) (empty .Values.persistence.enabled) }}
+    {{- fail (printf "persistence cannot be turned on or off: set persistence.enabled=%t" (any $liveClaims)) }}
+  {{- end }}
+  {{- if gt (len $liveClaims) 1 }}
+    {{- fail "the members have several volumes each, which is not supported: restore a snapshot into a new release" }}
+  {{- end }}
+
+  {{- range $live := $liveClaims }}
+    {{- $size := $live.spec.resources.requests.storage }}
+    {{- if ne (include "mainstay.bytes" $size) (include "mainstay.bytes" $.Values.persistence.size) }}
+      {{- fail (printf "an upgrade cannot resize the volumes: set persistence.size=%s, or see \"Grow the volumes\" in the chart's README" $size) }}
+    {{- end }}
+    {{- $claim := include "mainstay.claim" $ | fromYaml }}
+    {{- $old := merge dict $live.metadata $live.spec }}
+    {{- $new := merge dict $claim.metadata $claim.spec }}
+    {{- range list "storageClassName" "accessModes" "selector" "labels" "annotations" }}
+      {{- if not (deepEqual (index $old .) (index $new .)) }}
+        {{- $setting := index $old . | toJson }}
+        {{- fail (printf "persistence.%s cannot change: set it to %s" (trimSuffix "Name" .) (eq $setting `""` | ternary `"-"` $setting)) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* A quantity in bytes. The API server rewrites quantities, for example 1.5Gi as 1536Mi. */}}
+{{- define "mainstay.bytes" }}
+  {{- $units := dict "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 }}
+  {{- $number := regexFind "^[0-9.]+" . }}
+  {{- mulf $number (get $units (trimPrefix $number .)) | int64 }}
+{{- end }}
+
+{{/*
+The StatefulSet controller restarts the last pod first, even if another one is down. If no pod is
+ready, there is nothing left to protect.
+*/}}
+{{- define "mainstay.checkRestart" }}
+  {{- $live := .Live.statefulSet }}
+  {{- $size := int $live.spec.replicas }}
+  {{- $readyCount := dig "status" "readyReplicas" 0 $live | int }}
+  {{- $checksum := include "mainstay.podTemplate" . | sha256sum }}
+  {{- $isChanged := ne $checksum (dig "metadata" "annotations" "checksum/pod-template" "" $live) }}
+  {{- $resumesRollout := and (eq $live.spec.updateStrategy.type "OnDelete") (lt (dig "status" "updatedReplicas" 0 $live | int) $size) }}
+  {{- $restartsPods := and (or $isChanged $resumesRollout) .Values.replicaCount (ne (toString (.Values.updateStrategy).type) "OnDelete") }}
+  {{- $isForced := eq (int .Values.forceUpgradeRevision) .Release.Revision }}
+  {{- if and $restartsPods $readyCount (lt $readyCount $size) (not $isForced) }}
+    {{- $prefix := ternary "" (print .Chart.Name ".") .Chart.IsRoot }}
+    {{- fail (printf "only %d of %d members are ready, and this upgrade would restart them, which can lose the quorum. Wait until all are ready. If the upgrade is the repair, add --set %sforceUpgradeRevision=%d" $readyCount $size $prefix .Release.Revision) }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,5 @@
+{{- include "mainstay.init" . }}
+{{- range .Values.extraDeploy }}
+---
+{{ include "mainstay.expand" (list $ .) }}
+{{- end }}
