@@ -61,7 +61,8 @@ spec:
         - name: ETCD_INITIAL_CLUSTER
           value: {{ range until 3 }}etcd-{{ . }}=http://etcd-{{ . }}.{{ $domain }}:2380,{{ end }}
         ports: [{name: client, containerPort: 2379}, {name: peer, containerPort: 2380}]
-        readinessProbe: {httpGet: {path: /health, port: client}, periodSeconds: 2}
+        readinessProbe: {httpGet: {path: /health, port: client}, periodSeconds: 2, timeoutSeconds: 10}
+        resources: {requests: {cpu: 100m}}
         volumeMounts:
         - {name: data, mountPath: /bitnami/etcd}
       {{- if .Values.version8 }}
