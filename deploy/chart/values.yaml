@@ -38,7 +38,7 @@ persistence:
   annotations: {}
 persistentVolumeClaimRetentionPolicy:
   enabled: false
-  # With Delete, replicaCount=0 deletes all data.
+  # Must be Retain.
   whenScaled: Retain
   whenDeleted: Retain
 # Runs chown as root before the member starts, for volumes that ignore fsGroup, such as hostPath.
@@ -240,6 +240,7 @@ livenessProbe:
   enabled: true
   timeoutSeconds: 10
   failureThreshold: 8
+# This probe cannot be disabled.
 readinessProbe:
   # This paces upgrades, so that a restarted pod's old address has expired from DNS caches before the
   # next pod stops. Smaller values are raised to 30.
@@ -248,7 +249,7 @@ readinessProbe:
   timeoutSeconds: 10
 
 updateStrategy: {type: RollingUpdate}
-# Lets the release's revision with this number restart pods although a member is down.
+# Lets the release's revision with this number proceed although a member is down.
 forceUpgradeRevision: 0
 pdb:
   create: true

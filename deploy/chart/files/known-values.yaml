@@ -2,7 +2,7 @@
 #
 #   used        See values.yaml.
 #   template    Used, after expanding any templates in it.
-#   checked     Refused if it contradicts another value (templates/_values.tpl).
+#   checked     Refused if it contradicts another value or the running cluster.
 #   ignored     Has no bearing on data, security or reachability in this chart.
 #   other text  Refused with this advice, unless it is empty or false.
 #
@@ -220,7 +220,7 @@ enabled: ignored
 common: ignored
 kubeVersion: ignored
 usePasswordFiles: ignored
-initialClusterState: ignored
+initialClusterState: checked
 initialClusterToken: ignored
 removeMemberOnContainerTermination: ignored
 preUpgradeJob: ignored

@@ -36,8 +36,24 @@ to the context. Template names are shared with parent and sibling charts, hence 
   {{- /* Even a list without items is not empty, which tells Helm from `helm template`. */}}
   {{- $list := lookup "apps/v1" "StatefulSet" $namespace "" }}
   {{- $statefulSet := lookup "apps/v1" "StatefulSet" $namespace $name }}
+  {{- $pods := list }}
+  {{- $readyOrdinals := list }}
+  {{- range $ordinal := until 7 }}
+    {{- $pod := lookup "v1" "Pod" $namespace (printf "%s-%d" $name $ordinal) }}
+    {{- if and $pod (not $pod.metadata.deletionTimestamp) }}
+      {{- $pods = append $pods $pod }}
+      {{- range ($pod.status).conditions }}
+        {{- if and (eq .type "Ready") (eq .status "True") }}{{ $readyOrdinals = append $readyOrdinals $ordinal }}{{ end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+
   {{- /* Pods outlive a StatefulSet that was deleted with --cascade=orphan. */}}
-  {{- $pod := ($statefulSet.spec).template | default (lookup "v1" "Pod" $namespace (print $name "-0")) }}
+  {{- $pod := coalesce ($statefulSet.spec).template (first $pods) | default dict }}
+  {{- $isPersistent := true }}
+  {{- range ($pod.spec).volumes }}
+    {{- if and (eq .name "data") (hasKey . "emptyDir") }}{{ $isPersistent = false }}{{ end }}
+  {{- end }}
   {{- $container := dict }}
   {{- range ($pod.spec).containers }}
     {{- if eq .name "etcd" }}{{ $container = . }}{{ end }}
@@ -50,6 +66,11 @@ to the context. Template names are shared with parent and sibling charts, hence 
     "isKnown" (not (empty $list))
     "allStatefulSets" $list.items
     "statefulSet" $statefulSet
+    "size" (dig "spec" "replicas" (len $pods) $statefulSet | int)
+    "pods" $pods
+    "readyOrdinals" $readyOrdinals
+    "volumes" ($pod.spec).volumes
+    "isPersistent" $isPersistent
     "container" $container
     "env" $env
     "service" (lookup "v1" "Service" $namespace $name)) }}
@@ -92,6 +113,8 @@ to the context. Template names are shared with parent and sibling charts, hence 
   {{- /* A selector is immutable, and in Bitnami's chart 8 it lacks the component. */}}
   {{- $liveSelector := dig "spec" "selector" "matchLabels" $selector .Live.statefulSet }}
   {{- $_ := set .Etcd "selector" $liveSelector }}
+  {{- /* This one selects the pods of every version of either chart. */}}
+  {{- $_ = set .Etcd "commonSelector" (omit $liveSelector "app.kubernetes.io/component") }}
   {{- $_ = set .Etcd "labels" $selector }}
   {{- $_ = set .Etcd "podLabels" (merge dict $liveSelector $selector $custom) }}
 {{- end }}
@@ -106,11 +129,11 @@ has a name, its files by purpose, and a source: "user", "chart" or "cert-manager
   {{- $_ := set .Etcd "secrets" $secrets }}
 
   {{- $rbac := .Values.auth.rbac }}
-  {{- if and $rbac.create $rbac.existingSecret }}
-    {{- $files := dict "password" ($rbac.existingSecretPasswordKey | default "etcd-root-password") }}
-    {{- $_ = set $secrets "password" (dict "source" "user" "name" $rbac.existingSecret "files" $files) }}
-  {{- else if $rbac.create }}
-    {{- $_ = set $secrets "password" (dict "source" "chart" "name" $name "files" (dict "password" "etcd-root-password")) }}
+  {{- if $rbac.create }}
+    {{- $_ = set $secrets "password" (dict
+      "source" (empty $rbac.existingSecret | ternary "chart" "user")
+      "name" (include "etcd.secretName" .)
+      "files" (dict "password" (include "etcd.secretPasswordKey" .))) }}
   {{- end }}
 
   {{- $token := .Values.auth.token }}

@@ -11,6 +11,14 @@ in place of the one in Bitnami's library chart, so it must give the same result 
   {{- .Values.fullnameOverride | default $name | trunc 63 | trimSuffix "-" }}
 {{- end }}
 
+{{/* Parent charts call these two to find the root password. */}}
+{{- define "etcd.secretName" }}
+  {{- .Values.auth.rbac.existingSecret | default (include "common.names.fullname" .) }}
+{{- end }}
+{{- define "etcd.secretPasswordKey" }}
+  {{- and .Values.auth.rbac.existingSecret .Values.auth.rbac.existingSecretPasswordKey | default "etcd-root-password" }}
+{{- end }}
+
 {{/* Takes the context and a value, and returns the value as YAML with its templates expanded. */}}
 {{- define "mainstay.expand" }}
   {{- $text := last . }}

@@ -21,7 +21,7 @@ spec:
   - topologyKey: topology.kubernetes.io/zone
     maxSkew: 1
     whenUnsatisfiable: ScheduleAnyway
-    labelSelector: {matchLabels: {{ toJson .Etcd.selector }}}
+    labelSelector: {matchLabels: {{ toJson .Etcd.commonSelector }}}
   {{- end }}
   {{- if or $values.initContainers $values.volumePermissions.enabled }}
   initContainers:
@@ -217,7 +217,7 @@ envFrom:
 {{- end }}
 
 {{- define "mainstay.affinityPresets" }}
-{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" .Etcd.selector) | toJson }}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" .Etcd.commonSelector) | toJson }}
 {{- range $kind := list "podAffinity" "podAntiAffinity" }}
 {{- $preset := get $.Values (print $kind "Preset") | toString }}
 {{- if eq $preset "hard" }}

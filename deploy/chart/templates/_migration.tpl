@@ -1,7 +1,6 @@
 {{/* Checks that apply to the upgrade from Bitnami's chart (docs/from-bitnami.md). checks.yaml calls them. */}}
 
 {{- define "mainstay.checkMigratedSettings" }}
-  {{- $spec := .Live.statefulSet.spec }}
   {{- $env := .Live.env }}
   {{- if eq (include "mainstay.image" .) (toString .Live.container.image) }}
     {{- fail (printf "%s is the former chart's image: set image.registry, image.repository and image.tag" .Live.container.image) }}
@@ -19,7 +18,7 @@
   {{- end }}
 
   {{- /* An even number of members is rounded up. */}}
-  {{- with $spec.replicas | default ($env.ETCD_INITIAL_CLUSTER | default "" | splitList "," | compact | len) }}
+  {{- with .Live.size | default ($env.ETCD_INITIAL_CLUSTER | default "" | splitList "," | compact | len) }}
     {{- $size := div . 2 | mul 2 | add 1 }}
     {{- if ne $size (int64 $.Values.replicaCount) }}
       {{- fail (printf "a migration cannot resize the cluster: set replicaCount=%d, and scale afterwards" $size) }}
@@ -60,7 +59,7 @@
   {{- end }}
 
   {{- $liveSecrets := dict }}
-  {{- range .Live.statefulSet.spec.template.spec.volumes }}
+  {{- range .Live.volumes }}
     {{- $_ := set $liveSecrets .name (.secret).secretName }}
     {{- if and .projected (eq .name "etcd-secrets") }}
       {{- $_ := set $liveSecrets "ETCD_ROOT_PASSWORD" (first .projected.sources).secret.name }}
@@ -81,6 +80,9 @@
   {{- end }}
   {{- if and $env.ETCD_ROOT_PASSWORD (not (and $auth.rbac.create (eq $env.ETCD_ROOT_PASSWORD (include "mainstay.string" $auth.rbac.rootPassword)))) }}
     {{- fail "the members have ETCD_ROOT_PASSWORD: set auth.rbac.create=true, and move the password to auth.rbac.rootPassword" }}
+  {{- end }}
+  {{- if and $auth.rbac.create (not (or $auth.rbac.rootPassword (lookup "v1" "Secret" .Etcd.namespace .Etcd.secrets.password.name))) }}
+    {{- fail (printf "the Secret %s does not exist, and a new root password would lock the clients out: set auth.rbac.create=false, or auth.rbac.rootPassword if authentication is on" .Etcd.secrets.password.name) }}
   {{- end }}
 
   {{- $service := .Values.service }}
@@ -108,25 +110,32 @@
 
 {{/* These checks come last, so that nobody stops the cluster for a migration that is then refused. */}}
 {{- define "mainstay.checkMigrationProcedure" }}
-  {{- $spec := .Live.statefulSet.spec }}
   {{- $kubectl := print "kubectl -n " .Etcd.namespace }}
-  {{- $mustStop := and .Values.auth.rbac.create (gt (int $spec.replicas) 1) (not .Etcd.extraSettings.ETCD_UNSAFE_OLD_MEMBERS_WITH_AUTH) }}
-  {{- if and $spec.replicas (not $spec.volumeClaimTemplates) (or $mustStop (lt (int $spec.replicas) 3)) }}
+  {{- $mustStop := and .Values.auth.rbac.create (gt .Live.size 1) (not .Etcd.extraSettings.ETCD_UNSAFE_OLD_MEMBERS_WITH_AUTH) }}
+  {{- if and .Live.size (not .Live.isPersistent) (or $mustStop (lt .Live.size 3)) }}
     {{- fail "without persistence, this migration would lose the data: restore a snapshot into a new release" }}
   {{- end }}
 
   {{- if $mustStop }}
     {{- $reason := "with authentication, Mainstay does not run alongside older etcd members, so they must be stopped" }}
-    {{- if contains "prestop.sh" (toJson .Live.container.lifecycle) }}
-      {{- fail (print $reason ". That would now remove them from the cluster: first upgrade the former chart with removeMemberOnContainerTermination=false") }}
+    {{- if contains "prestop.sh" (list .Live.container .Live.pods | toJson) }}
+      {{- fail (print $reason ". That would now remove them from the cluster: first upgrade the former chart with removeMemberOnContainerTermination=false, and wait until all pods have been replaced") }}
     {{- end }}
-    {{- if eq (dig "persistentVolumeClaimRetentionPolicy" "whenScaled" "" $spec) "Delete" }}
+    {{- if eq (dig "spec" "persistentVolumeClaimRetentionPolicy" "whenScaled" "" .Live.statefulSet) "Delete" }}
       {{- fail (print $reason ". That would now delete their volumes: first upgrade the former chart with persistentVolumeClaimRetentionPolicy.whenScaled=Retain") }}
     {{- end }}
-    {{- fail (printf "%s. All other checks have passed. Run this, wait until the pods are gone, and upgrade again: %s scale statefulset %s --replicas=0" $reason $kubectl .Etcd.name) }}
+    {{- $command := printf "%s scale statefulset %s --replicas=0" $kubectl .Etcd.name }}
+    {{- if not .Live.statefulSet }}
+      {{- $command = print $kubectl " delete pod" }}
+      {{- range .Live.pods }}{{ $command = print $command " " .metadata.name }}{{ end }}
+    {{- end }}
+    {{- fail (printf "%s. The values fit. Run this, wait until the pods are gone, and upgrade again: %s" $reason $command) }}
   {{- end }}
+{{- end }}
 
-  {{- if ne $spec.podManagementPolicy "Parallel" }}
+{{- define "mainstay.checkPodManagement" }}
+  {{- $kubectl := print "kubectl -n " .Etcd.namespace }}
+  {{- if ne (dig "spec" "podManagementPolicy" "Parallel" .Live.statefulSet) "Parallel" }}
     {{- fail (printf "podManagementPolicy must become Parallel, which needs a new StatefulSet. Run this, which keeps the pods and volumes, and upgrade again: %s label pod -l app.kubernetes.io/instance=%s,app.kubernetes.io/name=%s app.kubernetes.io/component=etcd; %[1]s delete statefulset %[4]s --cascade=orphan" $kubectl (get .Etcd.selector "app.kubernetes.io/instance") (get .Etcd.selector "app.kubernetes.io/name") .Etcd.name) }}
   {{- end }}
 {{- end }}

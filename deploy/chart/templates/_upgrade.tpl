@@ -45,22 +45,34 @@
   {{- end }}
 {{- end }}
 
-{{/* Under another name, the release would replace its cluster with an empty one. */}}
-{{- define "mainstay.checkRename" }}
+{{- define "mainstay.checkNewCluster" }}
   {{- range .Live.allStatefulSets }}
     {{- $isInRelease := eq $.Release.Name (dig "metadata" "annotations" "meta.helm.sh/release-name" "" .) }}
-    {{- $isThisChart := or $.Chart.IsRoot (eq $.Chart.Name (dig "metadata" "labels" "app.kubernetes.io/name" "" .)) }}
-    {{- if and $isInRelease $isThisChart (eq (first .spec.template.spec.containers).name "etcd") }}
-      {{- fail (printf "the cluster cannot be renamed to %s: set fullnameOverride=%s" $.Etcd.name .metadata.name) }}
+    {{- if and $isInRelease (eq (first .spec.template.spec.containers).name "etcd") }}
+      {{- include "mainstay.failUnlessForced" (list $ (printf "this upgrade would create the empty cluster %s, and may delete %s: set fullnameOverride=%[2]s" $.Etcd.name .metadata.name)) }}
+    {{- end }}
+  {{- end }}
+  {{- if eq (toString .Values.initialClusterState) "existing" }}
+    {{- if not (lookup "v1" "PersistentVolumeClaim" .Etcd.namespace (printf "data-%s-0" .Etcd.name)) }}
+      {{- fail (printf "initialClusterState is existing, but the claim data-%s-0 is missing. Clear that value to allow a new cluster" .Etcd.name) }}
     {{- end }}
   {{- end }}
 {{- end }}
 
-{{- define "mainstay.checkClaims" }}
-  {{- $liveClaims := .Live.statefulSet.spec.volumeClaimTemplates | default list }}
-  {{- if ne (empty $liveClaims) (empty .Values.persistence.enabled) }}
-    {{- fail (printf "persistence cannot be turned on or off: set persistence.enabled=%t" (any $liveClaims)) }}
+{{/* Takes the context and a message. */}}
+{{- define "mainstay.failUnlessForced" }}
+  {{- $root := first . }}
+  {{- if ne (int $root.Values.forceUpgradeRevision) $root.Release.Revision }}
+    {{- $prefix := ternary "" (print $root.Chart.Name ".") $root.Chart.IsRoot }}
+    {{- fail (printf "%s. To proceed regardless, add --set %sforceUpgradeRevision=%d" (last .) $prefix $root.Release.Revision) }}
   {{- end }}
+{{- end }}
+
+{{- define "mainstay.checkClaims" }}
+  {{- if ne .Live.isPersistent (any .Values.persistence.enabled) }}
+    {{- fail (printf "persistence cannot be turned on or off: set persistence.enabled=%t" .Live.isPersistent) }}
+  {{- end }}
+  {{- $liveClaims := dig "spec" "volumeClaimTemplates" list .Live.statefulSet }}
   {{- if gt (len $liveClaims) 1 }}
     {{- fail "the members have several volumes each, which is not supported: restore a snapshot into a new release" }}
   {{- end }}
@@ -75,8 +87,9 @@
     {{- $new := merge dict $claim.metadata $claim.spec }}
     {{- range list "storageClassName" "accessModes" "selector" "labels" "annotations" }}
       {{- if not (deepEqual (index $old .) (index $new .)) }}
+        {{- $hint := eq . "storageClassName" | ternary ", and check global.storageClass and global.defaultStorageClass" "" }}
         {{- $setting := index $old . | toJson }}
-        {{- fail (printf "persistence.%s cannot change: set it to %s" (trimSuffix "Name" .) (eq $setting `""` | ternary `"-"` $setting)) }}
+        {{- fail (printf "persistence.%s cannot change: set it to %s%s" (trimSuffix "Name" .) (eq $setting `""` | ternary `"-"` $setting) $hint) }}
       {{- end }}
     {{- end }}
   {{- end }}
@@ -95,15 +108,26 @@ ready, there is nothing left to protect.
 */}}
 {{- define "mainstay.checkRestart" }}
   {{- $live := .Live.statefulSet }}
-  {{- $size := int $live.spec.replicas }}
-  {{- $readyCount := dig "status" "readyReplicas" 0 $live | int }}
-  {{- $checksum := include "mainstay.podTemplate" . | sha256sum }}
-  {{- $isChanged := ne $checksum (dig "metadata" "annotations" "checksum/pod-template" "" $live) }}
-  {{- $resumesRollout := and (eq $live.spec.updateStrategy.type "OnDelete") (lt (dig "status" "updatedReplicas" 0 $live | int) $size) }}
-  {{- $restartsPods := and (or $isChanged $resumesRollout) .Values.replicaCount (ne (toString (.Values.updateStrategy).type) "OnDelete") }}
-  {{- $isForced := eq (int .Values.forceUpgradeRevision) .Release.Revision }}
-  {{- if and $restartsPods $readyCount (lt $readyCount $size) (not $isForced) }}
-    {{- $prefix := ternary "" (print .Chart.Name ".") .Chart.IsRoot }}
-    {{- fail (printf "only %d of %d members are ready, and this upgrade would restart them, which can lose the quorum. Wait until all are ready. If the upgrade is the repair, add --set %sforceUpgradeRevision=%d" $readyCount $size $prefix .Release.Revision) }}
+  {{- $size := .Live.size }}
+  {{- $newSize := int .Values.replicaCount }}
+  {{- $readyCount := dig "status" "readyReplicas" (len .Live.readyOrdinals) $live | int }}
+  {{- if and $newSize $readyCount (lt $readyCount $size) }}
+    {{- $state := printf "only %d of %d members are ready" $readyCount $size }}
+    {{- $checksum := include "mainstay.podTemplate" . | sha256sum }}
+    {{- $isChanged := ne $checksum (dig "metadata" "annotations" "checksum/pod-template" "" $live) }}
+    {{- $isUnfinished := lt (dig "status" "updatedReplicas" 0 $live | int) $size }}
+    {{- $oldStrategy := dig "spec" "updateStrategy" dict $live }}
+    {{- $strategy := .Values.updateStrategy | default dict }}
+    {{- $lowersPartition := lt (int ($strategy.rollingUpdate).partition) (int ($oldStrategy.rollingUpdate).partition) }}
+    {{- $resumesRollout := and $isUnfinished (or $lowersPartition (eq (get $oldStrategy "type") "OnDelete")) }}
+    {{- if and (or $isChanged $resumesRollout) (ne (get $strategy "type") "OnDelete") }}
+      {{- include "mainstay.failUnlessForced" (list . (print $state ", and this upgrade would restart them, which can lose the quorum. Wait until all are ready. If the upgrade is the repair, set updateStrategy.type=OnDelete and delete the broken pod first, as the chart's README describes")) }}
+    {{- end }}
+
+    {{- range until $newSize }}
+      {{- if and (lt $newSize $size) (not (has . $.Live.readyOrdinals)) }}
+        {{- include "mainstay.failUnlessForced" (list $ (printf "%s, and a smaller cluster would depend on %s-%d. Wait until it is ready" $state $.Etcd.name .)) }}
+      {{- end }}
+    {{- end }}
   {{- end }}
 {{- end }}

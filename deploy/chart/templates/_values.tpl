@@ -52,8 +52,12 @@
   {{- if ne ($values.podManagementPolicy | default "Parallel") "Parallel" }}
     {{- fail "podManagementPolicy must be Parallel, because no pod becomes ready without a quorum" }}
   {{- end }}
-  {{- if and (not (dig "enabled" true $values.readinessProbe)) (gt (int $values.replicaCount) 1) }}
-    {{- fail "readinessProbe.enabled must be true, or an upgrade would stop all members together" }}
+  {{- $retention := $values.persistentVolumeClaimRetentionPolicy }}
+  {{- if and $retention.enabled (eq $retention.whenScaled "Delete") }}
+    {{- fail "persistentVolumeClaimRetentionPolicy.whenScaled must be Retain, or stopping the cluster would delete its data" }}
+  {{- end }}
+  {{- if not (or $values.replicaCount $values.persistence.enabled) }}
+    {{- fail "without persistence, replicaCount=0 would delete all data. Uninstall the release if that is intended" }}
   {{- end }}
   {{- if ne ((($values.updateStrategy).rollingUpdate).maxUnavailable | default 1 | toString) "1" }}
     {{- fail "updateStrategy.rollingUpdate.maxUnavailable must be 1, or an upgrade could lose the quorum" }}

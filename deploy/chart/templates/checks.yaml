@@ -3,7 +3,7 @@
 {{- include "mainstay.checkSecrets" . }}
 {{- include "mainstay.checkVolumeMounts" . }}
 {{- include "mainstay.checkPeerURL" . }}
-{{- if .Live.statefulSet }}
+{{- if .Live.container }}
   {{- $isMigration := not (has "supervise" (.Live.container.command | default list)) }}
   {{- include "mainstay.checkClaims" . }}
   {{- if $isMigration }}
@@ -12,6 +12,7 @@
     {{- include "mainstay.checkMigrationProcedure" . }}
   {{- end }}
   {{- include "mainstay.checkRestart" . }}
-{{- else }}
-  {{- include "mainstay.checkRename" . }}
+  {{- include "mainstay.checkPodManagement" . }}
+{{- else if .Live.isKnown }}
+  {{- include "mainstay.checkNewCluster" . }}
 {{- end }}

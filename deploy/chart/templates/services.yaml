@@ -1,8 +1,7 @@
 {{- include "mainstay.init" . }}
 {{- $service := .Values.service }}
 {{- $ports := list "client" "peer" (and .Values.metrics.useSeparateEndpoint "metrics") | compact }}
-{{- /* Without the component, this also selects the pods of Bitnami's chart 8 under `helm template`. */}}
-{{- $selector := omit .Etcd.selector "app.kubernetes.io/component" -}}
+{{- $selector := .Etcd.commonSelector -}}
 apiVersion: v1
 kind: Service
 metadata:

@@ -121,6 +121,7 @@ fn helm_chart_rejects_invalid_values_with_specific_error() {
         ("auth.rbac.craete=true", "auth.rbac.craete is not a value"),
         ("persistence.size=8", "/persistence/size"),
         ("image.repository=bitnami/etcd", "is not a Mainstay image"),
+        ("persistence.enabled=false,replicaCount=0", "would delete all data"),
         ("service.port=4001", "set service.ports.client=4001"),
         ("auth.rbac.enabled=true", "needs auth.rbac.create=true"),
         ("extraEnvVars[0].name=ETCD_ROOT_PASSWORD", "must not contain ETCD_ROOT_PASSWORD"),

@@ -77,6 +77,7 @@ spec:
               - sh
               - -c
               - /etcdctl member remove `/etcdctl member list | /busybox grep ", $ETCD_NAME," | /busybox cut -d, -f1`
+              - prestop.sh
       volumes:
       - {name: shell, hostPath: {path: /opt/tools/debian/usr/bin/busybox}}
       - {name: client, hostPath: {path: /usr/local/bin/client}}

@@ -287,7 +287,9 @@ pub(crate) fn upgrade_with_member_down(host: &HelmHost) {
         "{restart_command} --set updateStrategy.rollingUpdate.partition=3 {override_flag}"
     ));
     // The override is still among the values, but has expired.
-    host.assert_refused(&format!("{HELM_UPGRADE} --set image.tag=typo"), "only 2 of 3");
+    for values in ["image.tag=typo", "updateStrategy.rollingUpdate.partition=0", "replicaCount=1"] {
+        host.assert_refused(&format!("{HELM_UPGRADE} --set {values}"), "only 2 of 3");
+    }
 
     host.shell("kubectl uncordon node-1");
     host.write_during(|| drop(host.wait_for_cluster_size(3)));
@@ -389,6 +391,9 @@ pub(crate) fn migrate_parent_chart(host: &HelmHost) {
         ("persistence.size=9Gi", "set persistence.size=8Gi"),
         ("persistence.storageClass=fast", "persistence.storageClass cannot change"),
         ("persistence.enabled=false", "set persistence.enabled=true"),
+        ("fullnameOverride=other", "set fullnameOverride=etcd"),
+        ("auth.rbac.create=true", "would lock the clients out"),
+        ("auth.rbac.create=true,etcd.auth.rbac.rootPassword=x", "would now remove them"),
         ("replicaCount=1", "set replicaCount=3"),
         ("auth.client.secureTransport=true", "set auth.client.secureTransport=false"),
     ] {
@@ -404,6 +409,19 @@ pub(crate) fn migrate_parent_chart(host: &HelmHost) {
     host.wait_for_former_cluster_version();
     host.shell("helm test etcd");
     host.shell("client --endpoints etcd.default.svc.cluster.local:2379 endpoint health");
+}
+
+/// Changes the size in the claim template as the chart's README describes, which must restart no pod.
+pub(crate) fn grow_volumes(host: &HelmHost) {
+    let get_pod_ids = "kubectl get pod etcd-{0,1,2} -o jsonpath='{.items[*].metadata.uid}'";
+    let pod_ids_before = host.shell(get_pod_ids);
+    host.shell("kubectl delete statefulset etcd --cascade=orphan");
+
+    let upgrade_command = "helm upgrade etcd parent --set etcd.persistence";
+    host.assert_refused(&format!("{upgrade_command}.enabled=false"), "persistence.enabled=true");
+    host.shell(&format!("{upgrade_command}.size=16Gi"));
+    host.shell("kubectl rollout status statefulset/etcd --timeout=15m");
+    assert_eq!(host.shell(get_pod_ids), pod_ids_before);
 }
 
 /// Applies the output of `helm template` as Argo CD does, with every kind of generated Secret.
@@ -437,7 +455,7 @@ pub(crate) fn apply_template_twice(host: &HelmHost) {
     });
 }
 
-/// Migrates from Bitnami's chart and rolls back again, following `docs/from-bitnami.md`.
+/// Migrates from Bitnami's chart and rolls back again, with authentication.
 pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
     host.uninstall();
     host.acknowledged_keys.lock().expect("the lock is not poisoned").clear();

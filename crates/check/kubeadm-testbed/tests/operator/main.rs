@@ -222,6 +222,7 @@ fn helm_chart_keeps_writes_across_resize_upgrade_and_restore() {
 fn helm_chart_replaces_bitnami_and_can_be_rendered_repeatedly() {
     let Some(host) = chart::HelmHost::start() else { return };
     host.run_scenario("a parent chart, from Bitnami's version 8", chart::migrate_parent_chart);
+    host.run_scenario("larger volumes", chart::grow_volumes);
     host.run_scenario("from Bitnami's version 12 and back", chart::migrate_from_bitnami);
     host.run_scenario("helm template twice, without persistence", chart::apply_template_twice);
 }
