@@ -1,5 +1,5 @@
 # The operator as a static pod: copy this file to /etc/kubernetes/manifests/ of each control plane
-# host. docs/operator.md describes what the operator does and how to remove it.
+# host. docs/kubernetes/operator.md describes what the operator does and how to remove it.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,7 +13,7 @@ metadata:
 spec:
   containers:
   - name: etcd-operator
-    # The image built by `cargo xtask image` and loaded on the host; see docs/kubeadm.md.
+    # The image built by `cargo xtask image` and loaded on the host; see docs/kubernetes/kubeadm.md.
     image: localhost/mainstay/etcd:3.7.5-mainstay0.1.0
     imagePullPolicy: IfNotPresent
     command:

@@ -13,7 +13,7 @@ metadata:
 spec:
   containers:
   - name: etcd
-    # The image built by `cargo xtask image` and loaded on the host; see docs/kubeadm.md.
+    # The image built by `cargo xtask image` and loaded on the host; see docs/kubernetes/kubeadm.md.
     image: localhost/mainstay/etcd:3.7.5-mainstay0.1.0
     imagePullPolicy: IfNotPresent
     command:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Replaces one member of a cluster that is serving traffic. See docs/rolling.md for when to use it.
+# Replaces one member of a cluster that is serving traffic. See docs/migration/rolling.md for when to use it.
 #
 #   roll.sh --member HOST:PORT --endpoints HOST:PORT,... --stop CMD --start CMD [--swap CMD]
 #           [--timeout SECONDS]

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Restores a snapshot into a new directory, and makes that the data directory of etcd's systemd
-# unit. See docs/systemd.md for when to use it, and for the steps before and after.
+# unit. See docs/migration/systemd.md for when to use it, and for the steps before and after.
 #
 #   systemd-restore.sh [--root DIR] [--unit NAME] [--name NAME] [--peer-urls URLS]
 #                      [--bump-revision N] --to DIRECTORY FILE
@@ -124,7 +124,7 @@ case $config_file in
 esac
 [ -d "$root$old_dir" ] || fail "the data directory of $unit is not a directory: $old_dir"
 [ -z "$(read_setting wal-dir)" ] ||
-  fail "$unit would use its old log in $(read_setting wal-dir) with the restored data; restore without this script (docs/systemd.md)"
+  fail "$unit would use its old log in $(read_setting wal-dir) with the restored data; restore without this script (docs/migration/systemd.md)"
 
 name=${name:-$(read_setting name)}
 name=${name:-default}

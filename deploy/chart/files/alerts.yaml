@@ -1,5 +1,6 @@
 # Prometheus alert rules that supplement etcd's mixin. The mixin's rules remain valid, and
-# archive-alerts.yaml has those for --archive-url. docs/insight.md explains the rules of doctor.
+# archive-alerts.yaml has those for --archive-url. docs/guides/insight.md explains the rules of
+# doctor.
 groups:
 - name: mainstay
   rules:

@@ -1,5 +1,5 @@
-# Prometheus alert rules for members with --archive-url (docs/archive.md). They assume that the
-# `job` label identifies the cluster. etcdctl archive status and etcdctl doctor report the same
+# Prometheus alert rules for members with --archive-url (docs/guides/archive.md). They assume that
+# the `job` label identifies the cluster. etcdctl archive status and etcdctl doctor report the same
 # problems, without the delays that these rules add for scrapes and restarts.
 groups:
 - name: mainstay-archive

@@ -54,7 +54,7 @@
 {{- end }}
 {{- $isOurs := has "supervise" ((first $spec.template.spec.containers).command | default list) }}
 {{- if and (not $isOurs) $spec.replicas (include "etcd.passwordSecret" .) (not (has "--unsafe-old-members-with-auth" .Values.extraFlags)) }}
-{{- fail (printf "with authentication, Mainstay does not run alongside older etcd members. Stop them first, as described in docs/from-bitnami.md: kubectl -n %s scale statefulset %s --replicas=0" .Release.Namespace $name) }}
+{{- fail (printf "with authentication, Mainstay does not run alongside older etcd members. Stop them first, as described in docs/migration/from-bitnami.md: kubectl -n %s scale statefulset %s --replicas=0" .Release.Namespace $name) }}
 {{- end }}
 {{- end }}
 {{- $password := dig "data" "etcd-root-password" "" (lookup "v1" "Secret" .Release.Namespace $name) }}

@@ -25,7 +25,7 @@ errors or misses events. LOAD is one of:
 #[derive(Parser)]
 #[command(name = "bench", after_help = ROWS_HELP)]
 pub(crate) enum BenchCommand {
-    /// Measure and regenerate docs/performance.md and the README's table. Requires root.
+    /// Measure and regenerate docs/reference/performance.md and the README's table. Requires root.
     Report(ReportArgs),
     /// Generate load for a server that is already running.
     Run(RunArgs),

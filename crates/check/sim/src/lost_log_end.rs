@@ -116,7 +116,7 @@ impl World {
     }
 
     /// Removes a damaged member if none of the peers it queried is still in the cluster. It then
-    /// has no way to find its cluster, so the operator has to replace it (docs/repair.md).
+    /// has no way to find its cluster, so the operator has to replace it (docs/guides/repair.md).
     pub(crate) fn remove_member_if_all_known_peers_left(
         &mut self,
         id: MemberId,

@@ -125,7 +125,7 @@ pub enum StepError {
     /// term.
     #[error(
         "the follower has committed entry {0}, which this leader never had: acknowledged writes \
-         may exist only on that member, so keep its data directory (see docs/repair.md)"
+         may exist only on that member, so keep its data directory (see docs/guides/repair.md)"
     )]
     FollowerDiverged(Index),
     /// A forwarded proposal was dropped.

@@ -1,7 +1,8 @@
 //! The ASN.1 structures of RFC 5280, declared so that the `der` crate can decode them.
 //!
-//! The types in `x509-cert` would reject files that etcd accepts (docs/dependencies.md). A field
-//! is left as an [`AnyRef`] if its raw bytes are signed or compared, or if Go does not parse it.
+//! The types in `x509-cert` would reject files that etcd accepts
+//! (docs/development/dependencies.md). A field is left as an [`AnyRef`] if its raw bytes are signed
+//! or compared, or if Go does not parse it.
 
 use std::fmt;
 

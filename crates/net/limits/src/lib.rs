@@ -1,8 +1,9 @@
 //! The [memory] budget, and the table of all limits that can cause a client to be rejected.
 //!
 //! Start reading at [`Limit`]. Its table defines the names for the `--limits` flag, the `reason`
-//! labels of `mainstay_refusals_total`, and what is logged on a rejection. `docs/limits.md`
-//! explains each limit. [`ClientLimits`] holds the values and counters of one member.
+//! labels of `mainstay_refusals_total`, and what is logged on a rejection.
+//! `docs/reference/limits.md` explains each limit. [`ClientLimits`] holds the values and counters
+//! of one member.
 //!
 //! The crate only does the accounting. It must not know about sockets, protocols or services.
 
@@ -290,7 +291,7 @@ mod tests {
 
     #[test]
     fn each_limit_is_documented_with_its_default() {
-        let document = include_str!("../../../../docs/limits.md");
+        let document = include_str!("../../../../docs/reference/limits.md");
         for limit in Limit::ALL {
             let row_prefix = format!("| `{}` | ", limit.name());
             let table_row = document.lines().find_map(|line| line.strip_prefix(&row_prefix));

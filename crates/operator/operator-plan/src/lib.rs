@@ -10,7 +10,8 @@
 //! [`next_agent_step`] when [`check_component_can_stop`] allows it. Here a *revision* is a numbered
 //! version of a static pod manifest, not an etcd revision.
 //!
-//! `tests/simulation` checks the safety rules of `docs/operator.md` in simulated clusters.
+//! `tests/simulation` checks the safety rules of `docs/kubernetes/operator.md` in simulated
+//! clusters.
 
 mod agent;
 mod encryption;

@@ -365,7 +365,7 @@ fn set_data_path_condition(
         observation.cluster.hosts.keys().filter_map(describe_mismatch).collect();
     let message = format!(
         "{mismatches}kubeadm upgrade would serve what is in {data_dir} instead: move the data \
-         there first (docs/kubeadm.md)"
+         there first (docs/kubernetes/kubeadm.md)"
     );
     let state = if mismatches.is_empty() {
         ConditionState::AS_EXPECTED

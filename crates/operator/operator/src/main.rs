@@ -3,8 +3,8 @@
 //! One operator runs on each control plane host. Its *agent* changes only the files of that host.
 //! The operator that holds the leader Lease is also the *controller*, which changes Kubernetes
 //! objects, etcd's membership and the encryption keys. Both work in *reconciliation rounds*: they
-//! observe the current state, and then act on it. `docs/operator.md` lists what the operator does
-//! and never does.
+//! observe the current state, and then act on it. `docs/kubernetes/operator.md` lists what the
+//! operator does and never does.
 //!
 //! As in OpenShift, a component's *revision* is a numbered version of its static pod manifest. It
 //! is unrelated to etcd's MVCC revision.

@@ -1,7 +1,8 @@
 //! Backup and restore commands that an administrator runs manually on a control plane host.
 //!
 //! The scripts of the same names in `deploy/` are thin wrappers around them. The output matches
-//! OpenShift's runbooks. `docs/kubeadm.md` and `docs/openshift.md` describe the full procedures.
+//! OpenShift's runbooks. `docs/kubernetes/kubeadm.md` and `docs/kubernetes/openshift.md` describe
+//! the full procedures.
 
 mod backup;
 mod from_archive;

@@ -512,8 +512,8 @@ impl<'a> Supervisor<'a> {
             ),
             SupervisorWaitReason::Diverged(id) => format!(
                 "this member has diverged, and its volume may be the only copy of acknowledged \
-                 writes. To keep them, see docs/repair.md. To continue without them, and have this \
-                 data set aside, run on another member: etcdctl member remove {}",
+                 writes. To keep them, see docs/guides/repair.md. To continue without them, and \
+                 have this data set aside, run on another member: etcdctl member remove {}",
                 MemberId(*id)
             ),
         }

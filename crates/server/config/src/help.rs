@@ -1,4 +1,5 @@
-//! Generates the usage message, the output of `--help` and `--version`, and `docs/flags.md`.
+//! Generates the usage message, the output of `--help` and `--version`, and
+//! `docs/reference/flags.md`.
 
 use std::fmt::Write as _;
 
@@ -58,7 +59,7 @@ pub fn version_lines() -> String {
     )
 }
 
-/// Returns the content of `docs/flags.md`.
+/// Returns the content of `docs/reference/flags.md`.
 pub fn flags_markdown() -> String {
     let mut output = String::from(
         "# Flags\n\nGenerated from the table in `crates/server/config/src/table/rows.rs`; do not \

@@ -1,8 +1,8 @@
 //! Configuration of a member, driven by one table of flags.
 //!
 //! [`table`] lists every flag with its type, default, file key, status and help. The command line,
-//! the environment, the YAML or JSON file, `--help`, `docs/flags.md` and all error messages use
-//! this table. [`load`] builds a typed [`Config`] and validates it with etcd's rules.
+//! the environment, the YAML or JSON file, `--help`, `docs/reference/flags.md` and all error
+//! messages use this table. [`load`] builds a typed [`Config`] and validates it with etcd's rules.
 //!
 //! The crate must not perform I/O or know how the server uses a setting. Arguments, environment
 //! variables and file contents are passed in through [`ConfigSources`].

@@ -75,7 +75,7 @@ impl FlagSpec {
 /// A group of flags with a title, as in `--help`.
 #[derive(Debug, Clone, Copy)]
 pub struct FlagSection {
-    /// Heading in `--help` and `docs/flags.md`.
+    /// Heading in `--help` and `docs/reference/flags.md`.
     pub title: &'static str,
     /// The section's flags, in display order.
     pub flags: &'static [FlagSpec],

@@ -199,7 +199,7 @@ fn config_loading_matches_transcripts() {
 
 #[test]
 fn flags_markdown_is_up_to_date() {
-    assert_golden_file(&crate_path("../../../docs/flags.md"), &flags_markdown());
+    assert_golden_file(&crate_path("../../../docs/reference/flags.md"), &flags_markdown());
 }
 
 #[test]

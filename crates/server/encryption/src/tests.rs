@@ -144,7 +144,7 @@ fn kms_outage_is_not_reported_as_corruption() {
         b"x"
     );
 
-    // This file was written by release 0.1.0, and must stay readable (docs/stability.md).
+    // This file was written by release 0.1.0, and must stay readable (docs/reference/stability.md).
     let released_file = include_bytes!("../testdata/kms-0.1.0.age");
     assert_eq!(decrypt_with(&[&kms_provider], released_file).unwrap(), b"kept");
 

@@ -88,7 +88,7 @@ pub enum EntryFault {
     #[error(
         "v2 request {method} {path:?} changes etcd's v2 store, which is not supported; copy the \
          v2 keys with the etcd that wrote them, then run that etcd once with --enable-v2=false \
-         --snapshot-count=1 (docs/v2.md)"
+         --snapshot-count=1 (docs/reference/v2.md)"
     )]
     V2Request {
         /// The method of the request.

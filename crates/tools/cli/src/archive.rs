@@ -1,7 +1,7 @@
 //! The `etcdctl archive` commands. `etcdutl` also accepts the ones that do not need a cluster.
 //!
-//! An archive is a continuous backup (docs/archive.md). It consists of base snapshots, which the
-//! help text calls bases, and of the changes that follow them.
+//! An archive is a continuous backup (docs/guides/archive.md). It consists of base snapshots, which
+//! the help text calls bases, and of the changes that follow them.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -176,7 +176,7 @@ pub struct GrpcProxyArgs {
     /// Maximum number of concurrent calls per connection.
     #[arg(long, value_name = "N", default_value = "4294967295")]
     pub max_concurrent_streams: u64,
-    /// Overrides for the limits in docs/limits.md, as comma-separated NAME=NUMBER pairs.
+    /// Overrides for the limits in docs/reference/limits.md, as comma-separated NAME=NUMBER pairs.
     #[arg(long, value_name = "LIST", default_value = "")]
     pub limits: String,
     /// Never serve a read from an older revision than a previous read.

@@ -1,4 +1,5 @@
-//! The `etcdctl` commands for inspecting a cluster's contents and activity (docs/insight.md).
+//! The `etcdctl` commands for inspecting a cluster's contents and activity
+//! (docs/guides/insight.md).
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -43,7 +43,7 @@ impl Severity {
 /// A problem that a rule has detected.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// The name of the rule, which docs/insight.md explains.
+    /// The name of the rule, which docs/guides/insight.md explains.
     pub rule: &'static str,
     /// How urgent the problem is.
     pub severity: Severity,

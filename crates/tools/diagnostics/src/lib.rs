@@ -1,4 +1,5 @@
-//! Reports about a cluster or a snapshot, for the terminal and the console (docs/insight.md).
+//! Reports about a cluster or a snapshot, for the terminal and the console
+//! (docs/guides/insight.md).
 //!
 //! A [`ReportSource`] fetches data from Mainstay, from upstream etcd or from a snapshot file. The
 //! other modules turn that data into a [`DiagnosticReport`], whose notes say what the source could

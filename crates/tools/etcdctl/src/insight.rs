@@ -1,4 +1,4 @@
-//! Commands that inspect the contents and activity of a cluster (docs/insight.md).
+//! Commands that inspect the contents and activity of a cluster (docs/guides/insight.md).
 
 mod settings;
 mod top;

@@ -36,7 +36,8 @@ pub(crate) fn apply_archive_defaults(source: &mut ArchiveSourceArgs) -> Result<(
     let pod: Value = serde_saphyr::from_str(&manifest).unwrap_or_default();
     apply_pod_archive_flags(source, &pod["spec"]);
     if pod.is_null() {
-        // The manifest is moved away during a restore, so try the paths from docs/kubeadm.md.
+        // The manifest is moved away during a restore, so try the paths from
+        // docs/kubernetes/kubeadm.md.
         let find_pki_file = |name| Some(Path::new(PKI_DIR).join(name)).filter(|path| path.exists());
         source.archive_config =
             source.archive_config.take().or_else(|| find_pki_file("archive.env"));

@@ -1,4 +1,5 @@
-//! `etcdctl trial`: shows what would happen if a cluster switched to Mainstay (`docs/trial.md`).
+//! `etcdctl trial`: shows what would happen if a cluster switched to Mainstay
+//! (`docs/migration/trial.md`).
 //!
 //! A private member, called the copy, starts from a snapshot of the source cluster. Each revision
 //! that a watch reports is applied to the copy as one transaction, so both sides have the same keys

@@ -270,7 +270,7 @@ fn check_outcome(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
         None if has_action(UndoAction::SkipUnknown) => EtcdctlError::general(
             "some Kubernetes objects are skipped, because they or related objects are encrypted, \
              cannot be decoded, or are not stored under /registry/: restore them with kubectl \
-             (docs/archive.md)",
+             (docs/guides/archive.md)",
         ),
         None if has_action(UndoAction::SkipOwnerMissing) => EtcdctlError::general(
             "some objects are skipped, because Kubernetes deletes an object without an owner: \

@@ -1,4 +1,4 @@
-//! The `archive` subcommands, which read a continuous backup (docs/archive.md).
+//! The `archive` subcommands, which read a continuous backup (docs/guides/archive.md).
 //!
 //! An archive consists of numbered timelines. Each timeline is one history of a cluster: base
 //! snapshots ("bases"), and the log entries that are replayed on top of them.

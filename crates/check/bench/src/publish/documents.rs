@@ -16,8 +16,8 @@ use crate::measure::figures::format_number;
 use crate::measure::report::print_line;
 
 const README_PATH: &str = "README.md";
-const PAGE_PATH: &str = "docs/performance.md";
-const CHARTS_DIR: &str = "docs/performance";
+const PAGE_PATH: &str = "docs/reference/performance.md";
+const CHARTS_DIR: &str = "docs/reference/performance";
 
 const HEADLINES_BLOCK: &str = "headlines";
 const PROVENANCE_BLOCK: &str = "provenance";

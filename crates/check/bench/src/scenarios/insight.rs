@@ -1,5 +1,5 @@
-//! Benchmarks the features in docs/insight.md: the cost of request accounting, and the response
-//! times of `etcdctl du` and the console.
+//! Benchmarks the features in docs/guides/insight.md: the cost of request accounting, and the
+//! response times of `etcdctl du` and the console.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};

@@ -1,5 +1,5 @@
 //! Tests the diagnostic ("insight") commands of etcdctl, such as `du`, `top`, `slow` and `doctor`,
-//! on members that have an injected fault and unrelated load. See docs/insight.md.
+//! on members that have an injected fault and unrelated load. See docs/guides/insight.md.
 
 mod console;
 mod incidents;

@@ -98,7 +98,7 @@ fn list_registry_keys(member: &StandaloneMember) -> String {
     String::from_utf8_lossy(&output.expect("etcdctl runs").stdout).into_owned()
 }
 
-/// Checks the `--etcd-servers-overrides` configuration that docs/scale.md recommends.
+/// Checks the `--etcd-servers-overrides` configuration that docs/reference/scale.md recommends.
 #[test]
 #[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
 fn kube_apiserver_can_store_events_and_leases_in_second_cluster() {

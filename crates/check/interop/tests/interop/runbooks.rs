@@ -47,8 +47,8 @@ fn etcdctl_accepts_quoted_endpoints() {
 #[test]
 fn compatibility_doc_references_only_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let page =
-        std::fs::read_to_string(root.join("docs/compatibility.md")).expect("the file is readable");
+    let page = std::fs::read_to_string(root.join("docs/reference/compatibility.md"))
+        .expect("the file is readable");
     let rows = page.lines().filter_map(|line| line.strip_suffix("` |")?.rsplit_once("` | `"));
 
     let mut row_count = 0;

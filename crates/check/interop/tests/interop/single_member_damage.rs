@@ -1,5 +1,5 @@
 //! Damage to the files of a member without peers: whether it starts, and what `etcdutl repair`
-//! recovers. The cases mirror the table in `docs/repair.md`.
+//! recovers. The cases mirror the table in `docs/guides/repair.md`.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;

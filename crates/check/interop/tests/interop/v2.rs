@@ -67,7 +67,7 @@ fn startup_accepts_upstream_wal_with_v2_health_checks() {
     spec.with_kind(EtcdKind::Mainstay).run().expect("Mainstay is built").stop();
 }
 
-/// Follows the steps of docs/v2.md.
+/// Follows the steps of docs/reference/v2.md.
 #[test]
 fn startup_warns_about_v2_keys_in_upstream_snapshot() {
     let Some(etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl34) else { return };

@@ -1,4 +1,5 @@
-//! Scenarios from `docs/archive.md`: enabling the archive, undoing a deletion, and restoring.
+//! Scenarios from `docs/guides/archive.md`: enabling the archive, undoing a deletion, and
+//! restoring.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -108,9 +109,10 @@ pub(crate) fn enable_archive(fixture: &mut OperatorFixture) {
     );
 }
 
-/// Runs the commands from `docs/kubeadm.md` twice, to check that repeating them is harmless.
+/// Runs the commands from `docs/kubernetes/kubeadm.md` twice, to check that repeating them is
+/// harmless.
 pub(crate) fn enable_archive_manually(fixture: &mut OperatorFixture) {
-    let document = include_str!("../../../../../docs/kubeadm.md");
+    let document = include_str!("../../../../../docs/kubernetes/kubeadm.md");
     let section = document.split("\n## Continuous backup\n").nth(1).expect("the section exists");
     let commands = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh\n"));
 

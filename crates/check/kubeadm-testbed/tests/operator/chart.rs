@@ -291,7 +291,7 @@ pub(crate) fn restore_snapshot(host: &HelmHost) {
     host.retry_until(&host.client_command("auth status"), |status| status.contains("true"));
 }
 
-/// Migrates from Bitnami's chart and rolls back again, following `docs/from-bitnami.md`.
+/// Migrates from Bitnami's chart and rolls back again, following `docs/migration/from-bitnami.md`.
 pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
     host.uninstall();
     host.acknowledged_keys.lock().expect("the lock is not poisoned").clear();

@@ -91,8 +91,8 @@ pub(crate) fn enable_encryption(fixture: &mut OperatorFixture) {
     assert_key_is_not_leaked(fixture);
 }
 
-/// Checks rule 9 of `docs/operator.md`: the key appears in no object, event, log or command line.
-/// Then leaks the key deliberately, to show that the search would find it.
+/// Checks rule 9 of `docs/kubernetes/operator.md`: the key appears in no object, event, log or
+/// command line. Then leaks the key deliberately, to show that the search would find it.
 fn assert_key_is_not_leaked(fixture: &OperatorFixture) {
     let host = &fixture.testbed.hosts[0];
     let config = host.read(CONFIG_PATH);

@@ -1,4 +1,4 @@
-//! Runs the commands from `docs/insight.md` against objects written by Kubernetes.
+//! Runs the commands from `docs/guides/insight.md` against objects written by Kubernetes.
 
 use mainstay_kubeadm_testbed::eventually;
 use serde_json::Value;

@@ -198,7 +198,7 @@ pub(crate) fn revert_failed_revision(fixture: &mut OperatorFixture) {
     assert!(read_manifests().iter().all(|text| text.contains("--quota-backend-bytes=8589934592")));
 }
 
-/// Removes the operator as described in `docs/operator.md`. Nothing may restart.
+/// Removes the operator as described in `docs/kubernetes/operator.md`. Nothing may restart.
 pub(crate) fn remove_operator(fixture: &mut OperatorFixture) {
     fixture.uninstall();
     let restarts = fixture.restarts_during(|| {

@@ -1,4 +1,4 @@
-//! Scenarios from `docs/kubeadm.md`, on a single-host cluster.
+//! Scenarios from `docs/kubernetes/kubeadm.md`, on a single-host cluster.
 
 use mainstay_kubeadm_testbed::eventually;
 

@@ -475,8 +475,9 @@ impl ClusterSimulation {
         members
     }
 
-    /// Checks rules 3, 4 and 10 of `docs/operator.md`: every API server can read what the others
-    /// write and what is stored, and encryption is not reported complete while plaintext remains.
+    /// Checks rules 3, 4 and 10 of `docs/kubernetes/operator.md`: every API server can read what
+    /// the others write and what is stored, and encryption is not reported complete while plaintext
+    /// remains.
     pub(crate) fn check_invariants(&self) -> anyhow::Result<()> {
         let servers = self.machines.iter().filter(|(name, machine)| {
             machine.is_up

@@ -1,8 +1,8 @@
 //! Simulated clusters: three hosts, an API, etcd, two controllers and an agent on each host.
 //!
 //! Agents and controllers act on stale or incomplete observations, and may crash between two steps.
-//! The safety rules of `docs/operator.md` are checked after each step. A planted bug falsifies the
-//! observation, which has the same effect as a missing check.
+//! The safety rules of `docs/kubernetes/operator.md` are checked after each step. A planted bug
+//! falsifies the observation, which has the same effect as a missing check.
 //!
 //! `SEEDS=100000 cargo test -p mainstay-operator-plan --test simulation rules` runs more clusters,
 //! and `TRACE=1 SEED=7 SEEDS=1` prints the history of one.

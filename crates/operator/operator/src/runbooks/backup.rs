@@ -81,8 +81,8 @@ fn find_newest_revision_dirs(host: &RunbookHost) -> anyhow::Result<Vec<String>> 
     let is_kubeadm = host.has_admin_conf();
     ensure!(
         !is_kubeadm || host.has_operator_revisions(),
-        "on a kubeadm host this command requires a running operator (docs/operator.md); without \
-         the operator, use kubeadm-backup.sh"
+        "on a kubeadm host this command requires a running operator (docs/kubernetes/operator.md); \
+         without the operator, use kubeadm-backup.sh"
     );
 
     let resources_dir = host.path(RESOURCES_DIR);

@@ -88,7 +88,8 @@ pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs, url: &str) -> a
     restore::execute_plan(host, plan, args.timeout).map_err(add_restart_hint)?;
 
     rejoin_other_hosts(host, &cluster_client, !other_hosts.is_empty(), args).context(
-        "the data is restored; continue with steps 3 and 4 of the restore in docs/operator.md",
+        "the data is restored; continue with steps 3 and 4 of the restore in \
+         docs/kubernetes/operator.md",
     )?;
     print_line("the control plane is restored");
     Ok(())
@@ -324,8 +325,8 @@ fn stop_other_hosts(
 }
 
 /// Deletes the lost Nodes and redeploys etcd and kube-apiserver (steps 3 and 4 of the restore in
-/// `docs/operator.md`). The controller manager and the scheduler need no redeployment, because
-/// the bumped etcd revision makes them list all objects again.
+/// `docs/kubernetes/operator.md`). The controller manager and the scheduler need no redeployment,
+/// because the bumped etcd revision makes them list all objects again.
 fn rejoin_other_hosts(
     host: &RunbookHost,
     cluster_client: &BlockingClusterClient,

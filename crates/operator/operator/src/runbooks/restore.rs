@@ -51,9 +51,9 @@ pub(super) fn run(
     let plan = HostRestorePlan::new(host, args, backup).map_err(add_nothing_changed_note)?;
     execute_plan(host, plan, args.timeout)?;
     print_line(
-        "with the operator, patch etcd now (docs/operator.md); without it, add each other member \
-         with an empty data directory: etcdctl member add NAME --peer-urls=URL --learner \
-         --promote-when-ready",
+        "with the operator, patch etcd now (docs/kubernetes/operator.md); without it, add each \
+         other member with an empty data directory: etcdctl member add NAME --peer-urls=URL \
+         --learner --promote-when-ready",
     );
     Ok(())
 }

@@ -117,8 +117,8 @@ pub(super) const MAINSTAY_FLAGS: &[FlagSpec] = &[
         Text,
         "",
         "=",
-        "Comma-separated overrides of the memory limit and the other limits in docs/limits.md, \
-         such as memory-bytes=1GiB.",
+        "Comma-separated overrides of the memory limit and the other limits in \
+         docs/reference/limits.md, such as memory-bytes=1GiB.",
     ),
     flag(
         Works,
@@ -135,8 +135,8 @@ pub(super) const MAINSTAY_FLAGS: &[FlagSpec] = &[
         Text,
         "",
         "=",
-        "Path to a YAML file that selects the calls to audit (docs/audit.md). By default, all \
-         calls except successful reads are recorded.",
+        "Path to a YAML file that selects the calls to audit (docs/guides/audit.md). By default, \
+         all calls except successful reads are recorded.",
     ),
     flag(
         Works,

@@ -40,7 +40,8 @@ fn adopt_v2_store(
             if v2_store.has_v2_keys {
                 tracing::warn!(
                     "the data directory holds keys of etcd's v2 API, which are not served; copy \
-                     them with the etcd that wrote them (docs/v2.md, etcdutl check v2store)"
+                     them with the etcd that wrote them (docs/reference/v2.md, etcdutl check \
+                     v2store)"
                 );
             }
 

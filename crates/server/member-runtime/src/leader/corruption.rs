@@ -34,7 +34,7 @@ pub(crate) enum InitialCheckError {
          Copy every member's data directory first. Replace a member only if a healthy majority \
          agrees without it in `etcdctl endpoint hashkv --cluster`, and keep its directory, which \
          may be the only copy of acknowledged writes. See \"When a member has diverged\" in \
-         docs/repair.md",
+         docs/guides/repair.md",
         peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Inconsistent { local_id: MemberId, peers: Vec<MemberId> },

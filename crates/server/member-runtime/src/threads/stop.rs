@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 /// Advice for the administrator, appended to errors about a diverged member.
 pub(crate) const DIVERGENCE_ADVICE: &str = "Other members were probably started from older copies \
     of their data. Do not delete this data directory: it may be the only copy of acknowledged \
-    writes. See \"When a member has diverged\" in docs/repair.md";
+    writes. See \"When a member has diverged\" in docs/guides/repair.md";
 
 /// The reason why a member shut itself down.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -167,7 +167,7 @@ fn error_for_unsupported_v2_request_includes_request_and_index() {
         (v2_request("PUT", "/1/key", "v"), "PUT \"/1/key\""),
         (v2_request("DELETE", "/1/key", ""), "DELETE \"/1/key\""),
         (v2_request("POST", "/1/key", ""), "POST"),
-        (v2_request("PUT", "/1/key", "v"), "docs/v2.md"),
+        (v2_request("PUT", "/1/key", "v"), "docs/reference/v2.md"),
         (v2_request("PUT", "/0/members/zz/attributes", "{}"), "/0/members/zz"),
         (v2_request("PUT", "/0/version", "new"), "\"new\""),
         (conditional_put, "PUT \"/0/version\""),

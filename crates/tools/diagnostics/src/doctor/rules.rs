@@ -1,4 +1,5 @@
-//! The rules of `etcdctl doctor`. Each is a pure function; docs/insight.md lists the thresholds.
+//! The rules of `etcdctl doctor`. Each is a pure function; docs/guides/insight.md lists the
+//! thresholds.
 
 use std::collections::BTreeSet;
 

@@ -272,7 +272,7 @@ fn injected_fault_triggers_only_matching_doctor_rule() {
 
 #[test]
 fn every_doctor_rule_is_tested_and_documented() {
-    let manual = include_str!("../../../../../docs/insight.md");
+    let manual = include_str!("../../../../../docs/guides/insight.md");
     for (rule, ..) in RULES {
         assert!(FAULTS.iter().any(|(name, ..)| name == rule), "{rule} has no test case");
         assert!(manual.contains(&format!("| `{rule}` |")), "{rule} is not documented");

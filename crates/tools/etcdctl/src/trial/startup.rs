@@ -69,8 +69,8 @@ pub(super) fn check_member_config(
             Ok(Some(content)) => findings.push(refusal_finding(
                 "v2 keys",
                 format!(
-                    "found in {content}. Mainstay neither serves nor keeps them: see docs/v2.md \
-                     for how to migrate them"
+                    "found in {content}. Mainstay neither serves nor keeps them: see \
+                     docs/reference/v2.md for how to migrate them"
                 ),
             )),
             Err(error) => findings.push(unchecked_finding("v2 keys", error)),

@@ -1,6 +1,6 @@
 //! The table of Kubernetes resources, and what an undo may do with each.
 //!
-//! `docs/archive.md` has the same table for users.
+//! `docs/guides/archive.md` has the same table for users.
 
 use bytes::Bytes;
 use serde_json::{Value, json};

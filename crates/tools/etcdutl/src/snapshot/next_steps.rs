@@ -61,6 +61,7 @@ the next `kubeadm upgrade` would silently revert to the old data in {KUBEADM_DAT
   2. mv -T {KUBEADM_DATA_DIR}/member {KUBEADM_DATA_DIR}-backup-$(date +%s)
   3. mv -T {restored_dir}/member {KUBEADM_DATA_DIR}/member
   4. Put both manifests of this host back. Do not start other members on their old data.
-kubeadm-restore.sh takes a snapshot file and performs these steps on one host (docs/kubeadm.md)."
+kubeadm-restore.sh takes a snapshot file and performs these steps on one host
+(docs/kubernetes/kubeadm.md)."
     )
 }

@@ -1,4 +1,4 @@
-//! End-to-end tests of the continuous backup (docs/archive.md), and their shared helpers.
+//! End-to-end tests of the continuous backup (docs/guides/archive.md), and their shared helpers.
 //!
 //! The backup is called the *archive*, and the directory or bucket that holds it is the *archive
 //! store*. An archive consists of *timelines*, each of which is one unbroken history of the

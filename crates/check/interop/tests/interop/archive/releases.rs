@@ -1,4 +1,4 @@
-//! Tests that this build can open the files written by every release (docs/stability.md).
+//! Tests that this build can open the files written by every release (docs/reference/stability.md).
 //!
 //! `testdata/releases/VERSION.tar.gz` was written by that release, and never changes.
 

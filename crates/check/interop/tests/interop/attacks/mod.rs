@@ -3,8 +3,8 @@
 //! they must find its known vulnerabilities.
 //!
 //! The groups are numbered as in the project's list of faults (section 4). Attacks that need
-//! access to internals are separate tests, listed in docs/attacks.md. `MAINSTAY_GROUPS=7,12`
-//! selects the groups to run against upstream.
+//! access to internals are separate tests, listed in docs/development/attacks.md.
+//! `MAINSTAY_GROUPS=7,12` selects the groups to run against upstream.
 
 mod client;
 mod groups;

@@ -17,7 +17,8 @@ fn rolling_replacement_from_upstream_to_mainstay_and_back_keeps_data() {
     eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
-/// Checks the upgrade guarantee of docs/stability.md. Both versions write to the same archive.
+/// Checks the upgrade guarantee of docs/reference/stability.md. Both versions write to the same
+/// archive.
 #[test]
 #[ignore = "soak: builds an earlier commit"]
 fn rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
