@@ -136,6 +136,8 @@ pub enum SupervisorWaitReason {
     Survivors(Vec<usize>),
     /// These hosts may hold the data of an existing cluster, so bootstrapping is unsafe.
     MayHoldData(Vec<usize>),
+    /// A member is serving at this host's address, although none runs here.
+    AddressInUse,
     /// This host's learner is not serving yet.
     CatchingUp,
     /// The removal of a surplus member would leave no quorum.
@@ -178,6 +180,11 @@ fn plan_member_startup(view: &SupervisorView) -> SupervisorStep {
     }
 
     if view.has_quorum {
+        // A host that was given another host's settings must not replace that host's member.
+        if view.peers[view.local_host] == PeerHostState::Serving {
+            return SupervisorStep::Wait(SupervisorWaitReason::AddressInUse);
+        }
+
         // Even a learner that seems never to have started gets a new ID, because it may have
         // started and then lost its volume.
         let old_member = view.members.iter().find(|member| member.host == Some(view.local_host));

@@ -432,3 +432,20 @@ fn only_host_with_newest_copied_volume_offers_restore() {
         assert_eq!(step, SupervisorStep::Wait(reason), "{peers:?}");
     }
 }
+
+#[test]
+fn empty_host_does_not_replace_member_that_serves_at_its_address() {
+    let mut view = SupervisorView {
+        local_host: 1,
+        volume: VolumeState::New,
+        desired_size: Some(3),
+        peers: vec![PeerHostState::Serving; 3],
+        has_quorum: true,
+        members: vec![SupervisedMember { id: 7, host: Some(1), is_learner: false }],
+        is_leader: false,
+    };
+    assert_eq!(next_step(&view), SupervisorStep::Wait(SupervisorWaitReason::AddressInUse));
+
+    view.peers[1] = PeerHostState::Unknown;
+    assert_eq!(next_step(&view), SupervisorStep::Join { old_member_id: Some(7) });
+}

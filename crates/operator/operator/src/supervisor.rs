@@ -33,8 +33,8 @@ use tracing::{error, info, warn};
 use data_dir::SupervisedDataDir;
 use hosts::{HostProber, QuorumConnection};
 use process::ChildProcess;
-pub(crate) use settings::SuperviseArgs;
 use settings::SupervisorSettings;
+pub(crate) use settings::{SuperviseArgs, check_supported};
 use stateful_set::StatefulSet;
 
 /// Interval between observations of the cluster while a change is in progress.
@@ -439,6 +439,11 @@ impl<'a> Supervisor<'a> {
                 format!("cannot read the replicas of the StatefulSet: {}", self.api_error)
             }
             SupervisorWaitReason::Surplus => "this host is not meant to be a member".into(),
+            SupervisorWaitReason::AddressInUse => format!(
+                "another host is already serving at {}. If this persists, check that this host has \
+                 its own settings, and not a copy of that host's",
+                self.settings.hosts[self.settings.local_index].client_url
+            ),
             SupervisorWaitReason::CatchingUp => {
                 "waiting for this learner to catch up. No other member can join meanwhile. If \
                  this persists, check the member's log for the cause, such as a wrong certificate"

@@ -49,6 +49,8 @@ impl<'a> HostProber<'a> {
     pub(super) fn new(settings: &'a SupervisorSettings<'a>) -> HostProber<'a> {
         let mut options = tls_options(&settings.member_config.client_tls);
         options.ca_file = settings.flags.cacert.clone().or(options.ca_file);
+        let cert_and_key_files = settings.flags.cert.clone().zip(settings.flags.key.clone());
+        options.cert_and_key_files = cert_and_key_files.or(options.cert_and_key_files);
         HostProber { settings, options, clients: Vec::new(), credential_error: None }
     }
 

@@ -18,6 +18,12 @@ pub(crate) struct SuperviseArgs {
     /// CA that verifies the members' serving certificates (default: their --trusted-ca-file).
     #[arg(long, value_name = "FILE")]
     pub(super) cacert: Option<PathBuf>,
+    /// Client certificate of the supervisor (default: the member's --cert-file).
+    #[arg(long, value_name = "FILE", requires = "key")]
+    pub(super) cert: Option<PathBuf>,
+    /// Key of the client certificate.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    pub(super) key: Option<PathBuf>,
     /// Bootstrap the cluster from this snapshot file, once it exists.
     #[arg(long, value_name = "FILE")]
     pub(super) restore_snapshot: Option<PathBuf>,
@@ -75,14 +81,7 @@ impl SupervisorSettings<'_> {
             }
         };
 
-        ensure!(
-            member_config.wal_dir.is_none(),
-            "--wal-dir is not supported: the log must be in --data-dir"
-        );
-        ensure!(
-            !member_config.force_new_cluster,
-            "--force-new-cluster would bootstrap a cluster on every host"
-        );
+        check_supported(&member_config)?;
 
         let client_url =
             member_config.advertise_client_urls.first().context("no --advertise-client-urls")?;
@@ -131,4 +130,17 @@ impl SupervisorSettings<'_> {
         ensure!(!password.is_empty(), "{} has no password", path.display());
         Ok(Some(password.to_owned()))
     }
+}
+
+/// Fails if the member has a setting with which it cannot be supervised.
+pub(crate) fn check_supported(member_config: &Config) -> Result<()> {
+    ensure!(
+        member_config.wal_dir.is_none(),
+        "--wal-dir is not supported: the log must be in --data-dir"
+    );
+    ensure!(
+        !member_config.force_new_cluster,
+        "--force-new-cluster would bootstrap a cluster on every host"
+    );
+    Ok(())
 }
