@@ -1,50 +1,73 @@
 #!/usr/bin/env bash
-# Replaces one member of a cluster that is serving traffic. See docs/migration/rolling.md for when to use it.
-#
-#   roll.sh --member HOST:PORT --endpoints HOST:PORT,... --stop CMD --start CMD [--swap CMD]
-#           [--timeout SECONDS]
-#
-# The stop command must not return until the member has exited, like `systemctl stop`.
-#
-# Checks that every voter is healthy and no alarm is raised, transfers leadership, runs the stop
-# command, waits until the member is unreachable, runs the swap and start commands, and waits until
-# the member is healthy and has caught up. If the cluster is not ready, exits with 1 without
-# stopping anything. TLS settings and credentials come from etcdctl's variables (ETCDCTL_CACERT,
-# ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER). ETCDCTL is the etcdctl binary to use.
+# Restarts or upgrades the members of a cluster that is serving traffic, one at a time. See
+# docs/guides/cluster.md and docs/migration/rolling.md for examples.
 set -euo pipefail
 
-etcdctl=${ETCDCTL:-etcdctl}
-member=
-endpoints=
-stop=
-start=
-swap=:
-timeout_secs=120
+print_usage() {
+  cat <<'USAGE'
+Usage: roll.sh [OPTION...] --restart COMMAND
+       roll.sh [OPTION...] --stop COMMAND [--swap COMMAND] --start COMMAND
 
-while [ $# -gt 0 ]; do
-  case $1 in
-    --member) member=$2 ;;
-    --endpoints) endpoints=$2 ;;
-    --stop) stop=$2 ;;
-    --start) start=$2 ;;
-    --swap) swap=$2 ;;
-    --timeout | --patience) timeout_secs=$2 ;;
-    *) echo "roll: $1 is not one of --member --endpoints --stop --start --swap --timeout" >&2; exit 2 ;;
-  esac
-  shift 2
-done
+For each voter: checks that all voters are healthy and no alarm is raised, transfers leadership,
+runs the commands, and waits until the member has caught up. Exits with 1 at the first failure.
 
-for required_flag in member endpoints stop start; do
-  [ -n "${!required_flag}" ] || { echo "roll: --$required_flag is missing" >&2; exit 2; }
-done
+The commands run on this machine, with the host of the member's client URL in $HOST. The restart
+or stop command must not return until the old process has exited, like systemctl.
+
+  --endpoints URL,...  members of the cluster (default: ETCDCTL_ENDPOINTS)
+  --member URL         roll only this member; --endpoints must then list all voters
+  --timeout SECONDS    how long to wait for each step (default: 120)
+
+TLS settings and credentials come from ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY and ETCDCTL_USER.
+ETCDCTL is the etcdctl binary to use.
+USAGE
+}
 
 log() { echo "roll: $*" >&2; }
 fail() { log "$*"; exit 1; }
+usage_error() { log "$*; see --help"; exit 2; }
 
-run_etcdctl() { # ENDPOINT ARGUMENT...
-  local endpoint=$1
-  shift
-  "$etcdctl" --endpoints="$endpoint" --command-timeout=3s "$@" 2>/dev/null
+etcdctl=${ETCDCTL:-etcdctl}
+member=
+endpoints=${ETCDCTL_ENDPOINTS:-}
+restart=
+stop=
+start=
+swap=
+timeout_secs=120
+# What an error reports if it occurs before the current member is stopped.
+progress="nothing was stopped"
+
+while [ $# -gt 0 ]; do
+  case $1 in
+    --member) member=${2:-} ;;
+    --endpoints) endpoints=${2:-} ;;
+    --restart) restart=${2:-} ;;
+    --stop) stop=${2:-} ;;
+    --start) start=${2:-} ;;
+    --swap) swap=${2:-} ;;
+    --timeout | --patience) timeout_secs=${2:-} ;;
+    -h | --help) print_usage; exit ;;
+    *) usage_error "unknown option $1" ;;
+  esac
+  [ -n "${2:-}" ] || usage_error "$1 needs a value"
+  shift 2
+done
+
+[ -n "$endpoints" ] || usage_error "set --endpoints or ETCDCTL_ENDPOINTS"
+[[ $timeout_secs =~ ^[0-9]+$ ]] || usage_error "--timeout must be a number of seconds"
+if [ -n "$restart" ]; then
+  [ -z "$stop$swap$start" ] || usage_error "--restart cannot be combined with --stop, --swap or --start"
+elif [ -z "$stop" ] || [ -z "$start" ]; then
+  usage_error "pass --restart, or --stop and --start"
+fi
+
+# IPv6 endpoints look like file name patterns.
+set -o noglob
+
+# Passes variables, because etcdctl rejects a flag whose variable the caller has exported.
+run_etcdctl() { # ENDPOINTS ARGUMENT...
+  ETCDCTL_ENDPOINTS=$1 ETCDCTL_COMMAND_TIMEOUT=${ETCDCTL_COMMAND_TIMEOUT:-3s} "$etcdctl" "${@:2}" 2>/dev/null
 }
 
 is_healthy() { run_etcdctl "$1" endpoint health >/dev/null; }
@@ -67,26 +90,26 @@ wait_until() { # DESCRIPTION COMMAND...
   done
 }
 
-# 1. Check that the cluster can tolerate the loss of one member.
-other_endpoints=$(tr , '\n' <<<"$endpoints" | grep -vxF "$member" || true)
-[ -n "$other_endpoints" ] || fail "no endpoint other than $member: list all members in --endpoints. A single-member cluster only needs a restart"
-for endpoint in $member $other_endpoints; do
-  is_healthy "$endpoint" || fail "$endpoint is not healthy; nothing was stopped"
-done
+# Exits unless every voter is healthy and no alarm is raised.
+check_cluster() {
+  other_endpoints=$(tr , '\n' <<<"$endpoints" | grep -vxF "$member" || true)
+  [ -n "$other_endpoints" ] || fail "no endpoint other than $member: list all members in --endpoints. A single-member cluster only needs a restart"
+  for endpoint in $member $other_endpoints; do
+    is_healthy "$endpoint" || fail "$endpoint is not healthy; $progress"
+  done
 
-# A voter that is missing from --endpoints has not been checked, and may be down.
-members=$(run_etcdctl "$member" member list) || fail "cannot list the members; nothing was stopped"
-healthy_ids=$(for endpoint in $member $other_endpoints; do printf '%x\n' "$(status_field "$endpoint" MemberID)"; done) ||
-  fail "cannot read the IDs of the endpoints; nothing was stopped"
-# The lines of learners end in ", true".
-for id in $(sed '/, true$/d; s/,.*//; s/^0*//' <<<"$members"); do
-  grep -qxF "$id" <<<"$healthy_ids" || fail "voter $id is not among the healthy --endpoints; nothing was stopped"
-done
+  # A voter that is missing from --endpoints has not been checked, and may be down.
+  members=$(run_etcdctl "$member" member list) || fail "cannot list the members; $progress"
+  healthy_ids=$(for endpoint in $member $other_endpoints; do printf '%x\n' "$(status_field "$endpoint" MemberID)"; done) ||
+    fail "cannot read the IDs of the endpoints; $progress"
+  # The lines of learners end in ", true".
+  for id in $(sed '/, true$/d; s/,.*//; s/^0*//' <<<"$members"); do
+    grep -qxF "$id" <<<"$healthy_ids" || fail "voter $id is not among the healthy --endpoints; $progress"
+  done
 
-alarms=$(run_etcdctl "$member" alarm list) || fail "cannot list the alarms of $member; nothing was stopped"
-[ -z "$alarms" ] || fail "an alarm is raised; nothing was stopped"
-
-# 2. Transfer leadership to another voter, so that stopping the member causes no election.
+  alarms=$(run_etcdctl "$member" alarm list) || fail "cannot list the alarms of $member; $progress"
+  [ -z "$alarms" ] || fail "an alarm is raised; $progress"
+}
 
 # Fails if the member does not respond or reports no leader, because it may then be the leader.
 is_follower() {
@@ -97,6 +120,7 @@ is_follower() {
   [ "${leader:-0}" != 0 ] && [ "$leader" != "$id" ]
 }
 
+# Transfers leadership to another voter, so that stopping the member causes no election.
 transfer_leadership() {
   is_follower "$member" && return
   for candidate in $other_endpoints; do
@@ -107,33 +131,71 @@ transfer_leadership() {
   done
   is_follower "$member"
 }
-wait_until "$member has transferred leadership; nothing was stopped" transfer_leadership
 
-# 3. Stop the member, run the swap command, and start the member again.
 record_raft_index() {
   index_before_stop=$(status_field "${other_endpoints%%$'\n'*}" RaftIndex)
   [ -n "$index_before_stop" ]
 }
-wait_until "another member reports its index; nothing was stopped" record_raft_index
 
-log "stopping $member"
-bash -c "$stop"
 is_unreachable() { ! run_etcdctl "$member" endpoint status >/dev/null; }
-wait_until "$member is gone" is_unreachable
 
-bash -c "$swap"
-log "starting $member"
-bash -c "$start"
-
-# 4. Wait until the member serves a linearizable read and has applied the recorded index.
 has_caught_up() {
   local applied_index
   applied_index=$(status_field "$member" RaftAppliedIndex)
   [ -n "$applied_index" ] && [ "$applied_index" -ge "$index_before_stop" ]
 }
-wait_until "$member is healthy" is_healthy "$member"
-wait_until "$member has caught up" has_caught_up
-for endpoint in $other_endpoints; do
-  wait_until "$endpoint is healthy" is_healthy "$endpoint"
-done
-log "$member is back, at index $(status_field "$member" RaftAppliedIndex)"
+
+run_user_command() { # COMMAND
+  local host=${member#*://}
+  host=${host%:*}
+  HOST=${host//[][]/} bash -c "$1" || fail "the command for $member failed, and the member may be down: $1"
+}
+
+roll_member() {
+  check_cluster
+  wait_until "$member has transferred leadership; $progress" transfer_leadership
+  wait_until "another member reports its index; $progress" record_raft_index
+
+  if [ -n "$restart" ]; then
+    log "restarting $member"
+    run_user_command "$restart"
+  else
+    log "stopping $member"
+    run_user_command "$stop"
+    wait_until "$member is gone" is_unreachable
+    run_user_command "$swap"
+    log "starting $member"
+    run_user_command "$start"
+  fi
+
+  wait_until "$member is healthy" is_healthy "$member"
+  wait_until "$member has caught up" has_caught_up
+  for endpoint in $other_endpoints; do
+    wait_until "$endpoint is healthy" is_healthy "$endpoint"
+  done
+  log "$member is back, at index $(status_field "$member" RaftAppliedIndex)"
+}
+
+roll_all_voters() {
+  local member_list voters voter followers= leaders=
+  member_list=$(run_etcdctl "$endpoints" member list) ||
+    fail "cannot list the members; \`etcdctl member list\` shows why; $progress"
+  # The columns are the ID, status, name, peer URLs, client URLs and whether it is a learner.
+  voters=$(awk -F ', ' '$6 != "true" { sub(/,.*/, "", $5); print $5 }' <<<"$member_list")
+  [ "$(wc -w <<<"$voters")" -ge 3 ] ||
+    fail "a cluster with fewer than three started voters cannot spare one; $progress"
+  awk -F ', ' '$6 == "true" { print "roll: skipping learner " $1 "; restart it yourself" }' <<<"$member_list" >&2
+  endpoints=${voters//$'\n'/,}
+
+  # The leader goes last, so that leadership moves only once.
+  for voter in $voters; do
+    if is_follower "$voter"; then followers+=" $voter"; else leaders+=" $voter"; fi
+  done
+  for member in $followers $leaders; do
+    roll_member
+    progress="the remaining members were not stopped"
+  done
+  log "all voters are done"
+}
+
+if [ -n "$member" ]; then roll_member; else roll_all_voters; fi
