@@ -98,6 +98,16 @@ impl Certificate {
         &self.key_info
     }
 
+    /// Returns the subject's distinguished name in DER.
+    pub fn subject(&self) -> &[u8] {
+        &self.subject
+    }
+
+    /// Returns the subject key identifier, which is empty if the certificate has none.
+    pub fn subject_key_id(&self) -> &[u8] {
+        &self.extensions.subject_key_id
+    }
+
     /// Returns the common name of the subject. If there are several, returns the last.
     pub fn common_name(&self) -> Option<String> {
         distinguished_name::common_name(&self.subject)

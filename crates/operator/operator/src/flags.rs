@@ -8,6 +8,7 @@ use clap::{Parser, Subcommand};
 use mainstay_cli::args::parse_duration_flag;
 use mainstay_operator_plan::OperatorTimings;
 
+use crate::prepare::PrepareArgs;
 use crate::runbooks::RunbookCommand;
 use crate::supervisor;
 
@@ -45,6 +46,12 @@ pub(crate) struct OperatorArgs {
 pub(crate) enum OperatorCommand {
     /// Print the operator's CustomResourceDefinitions.
     Crds,
+    /// Write the certificates and settings of a cluster on plain hosts. Works offline.
+    ///
+    /// Creates a CA, client certificates, and a directory to copy to each host, and prints the next
+    /// steps. Run it again to renew the certificates, add a host, or apply changes to
+    /// DIR/settings.env. It never replaces the CA.
+    PrepareCluster(Box<PrepareArgs>),
     /// Run an etcd member and keep it in its cluster. Does not require a running operator.
     ///
     /// The hosts of the cluster are listed in the member's --initial-cluster. A host with an empty

@@ -9,8 +9,8 @@
 //! As in OpenShift, a component's *revision* is a numbered version of its static pod manifest. It
 //! is unrelated to etcd's MVCC revision.
 //!
-//! The same binary provides the manual backup and restore commands (`runbooks`) and the `supervise`
-//! command (`supervisor`).
+//! The same binary provides the manual backup and restore commands (`runbooks`), the `supervise`
+//! command (`supervisor`) and the `prepare-cluster` command (`prepare`).
 //!
 //! This crate performs the I/O, while `mainstay-operator-plan` decides which step comes next. The
 //! agent and the controller must not assume that a member runs Mainstay rather than upstream etcd.
@@ -36,6 +36,7 @@ mod leases;
 mod manifest;
 mod member_flags;
 mod metrics;
+mod prepare;
 mod rewrite;
 mod runbooks;
 mod supervisor;
@@ -82,6 +83,7 @@ fn main() -> ExitCode {
 
     let result = match flags.command {
         Some(OperatorCommand::Crds) => print_crds(),
+        Some(OperatorCommand::PrepareCluster(args)) => return prepare::run(&args),
         Some(OperatorCommand::Runbook(runbook)) => return runbook.run(),
         Some(OperatorCommand::Supervise(flags)) => return supervisor::run(&flags),
         None => start_operator(flags),

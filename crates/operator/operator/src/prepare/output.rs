@@ -1,0 +1,76 @@
+//! The directory in which a cluster is prepared. Only its owner can read the files.
+
+use std::fs;
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use mainstay_env_os::{create_private_directory, sync_directory_if_supported};
+use tempfile::{NamedTempFile, TempPath};
+
+/// A directory, and the files that are waiting to be written to it.
+pub(super) struct OutputDir {
+    root: PathBuf,
+    pending_files: Vec<(PathBuf, String)>,
+}
+
+impl OutputDir {
+    pub(super) fn new(root: &Path) -> Result<OutputDir> {
+        let root = std::path::absolute(root).context("--dir")?;
+        Ok(OutputDir { root, pending_files: Vec::new() })
+    }
+
+    /// Returns the directory's absolute path.
+    pub(super) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// Reads a file from an earlier run. Returns `None` if it does not exist.
+    pub(super) fn read(&self, name: &str) -> Result<Option<String>> {
+        let path = self.root.join(name);
+        match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            result => result.map(Some).with_context(|| format!("cannot read {}", path.display())),
+        }
+    }
+
+    /// Queues a file for [`OutputDir::write`].
+    pub(super) fn add(&mut self, name: impl AsRef<Path>, contents: String) {
+        self.pending_files.push((self.root.join(name), contents));
+    }
+
+    /// Writes the queued files. They are all written under temporary names first, so that a full
+    /// disk does not separate a certificate from its key.
+    pub(super) fn write(&self) -> Result<()> {
+        let describe_failure = |path: &Path| format!("cannot write {}", path.display());
+        let mut staged_files = Vec::new();
+        for (path, contents) in &self.pending_files {
+            let dir = path.parent().unwrap_or(&self.root);
+            let temp_path = stage_file(dir, contents).with_context(|| describe_failure(path))?;
+            staged_files.push((temp_path, path));
+        }
+
+        for (temp_path, path) in staged_files {
+            temp_path.persist(path).with_context(|| describe_failure(path))?;
+        }
+        // The files in subdirectories can be generated again, but the CA cannot.
+        sync_directory_if_supported(&self.root).with_context(|| describe_failure(&self.root))
+    }
+
+    /// Deletes a subdirectory if it exists.
+    pub(super) fn remove_dir(&self, name: &str) -> Result<()> {
+        let path = self.root.join(name);
+        match fs::remove_dir_all(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            result => result.with_context(|| format!("cannot delete {}", path.display())),
+        }
+    }
+}
+
+fn stage_file(dir: &Path, contents: &str) -> io::Result<TempPath> {
+    create_private_directory(dir)?;
+    let mut file = NamedTempFile::new_in(dir)?;
+    file.write_all(contents.as_bytes())?;
+    file.as_file().sync_all()?;
+    Ok(file.into_temp_path())
+}
