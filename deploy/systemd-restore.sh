@@ -85,6 +85,10 @@ fail() { log "$*"; exit 1; }
 
 # 1. Read the unit's configuration: the unit file, its drop-ins and its environment files.
 [ -r "$snapshot" ] || fail "$snapshot cannot be read"
+# The settings of a supervised host are generated, so the next renewal would bring back the old data.
+if [ "$unit" = etcd-supervised ] || [ -L "$root/etc/systemd/system/multi-user.target.wants/$unit-supervised.service" ]; then
+  fail "this host runs etcd-supervised; follow \"Restore a backup\" in docs/guides/cluster.md"
+fi
 # A failed restore deletes the new directory, so it must not exist yet. Normalize the path first,
 # because one such as new/../old would hide an existing directory.
 [ ! -e "$(realpath -m -- "$root$new_dir")" ] || fail "$root$new_dir already exists; choose a new directory"

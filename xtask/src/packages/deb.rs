@@ -18,13 +18,16 @@ use super::{ArchBuild, BINARIES, man_pages, package_version};
 /// The scripts in `deploy/debian` that dpkg runs on installation and removal.
 const MAINTAINER_SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
+/// The systemd units in `deploy`. Installing the package enables only the first.
+const UNITS: [&str; 2] = ["etcd.service", "etcd-supervised.service"];
+
 /// Contact for questions about the package.
 const MAINTAINER: &str = "Mainstay <root@localhost>";
 
 /// The two Debian packages, which cannot be installed together.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DebPackage {
-    /// All binaries, plus a systemd unit that starts a member.
+    /// All binaries, plus the systemd units that run a member.
     Server,
     /// Only the tools, for hosts where etcd runs in a pod.
     Client,
@@ -51,12 +54,12 @@ pub(super) fn build_package(build: &ArchBuild, package: DebPackage) -> anyhow::R
         staging.copy(&build.binary_path(binary), &format!("usr/bin/{binary}"), 0o755)?;
     }
     if package == DebPackage::Server {
-        staging.copy(
-            Path::new("deploy/etcd.service"),
-            "usr/lib/systemd/system/etcd.service",
-            0o644,
-        )?;
+        for unit in UNITS {
+            let source = Path::new("deploy").join(unit);
+            staging.copy(&source, &format!("usr/lib/systemd/system/{unit}"), 0o644)?;
+        }
     }
+    staging.copy(Path::new("deploy/roll.sh"), "usr/share/mainstay/roll.sh", 0o755)?;
 
     add_documentation(build, package, &staging)?;
     for command in man_pages::cli_definitions() {

@@ -271,6 +271,9 @@ fn debian_packages_contain_expected_files_with_valid_checksums() {
         .find(|line| line.starts_with("Depends: "))
         .expect("the package declares dependencies");
     assert_eq!(depends_line, "Depends: adduser");
+    for path in ["usr/lib/systemd/system/etcd-supervised.service", "usr/share/mainstay/roll.sh"] {
+        assert!(root.join(path).exists(), "{path} is not in the package");
+    }
     for script in ["postinst", "prerm", "postrm"] {
         run_for_stdout(Command::new("sh").arg("-n").arg(control_dir.join(script)));
     }
