@@ -122,4 +122,20 @@ mod tests {
         assert!(body.contains("mainstay_operator_restarts_total{component=\"etcd\"} 1"), "{body}");
         assert!(http_get(&url, &ClientOptions::default(), "/").await.is_err());
     }
+
+    #[test]
+    fn operator_metrics_are_documented() {
+        // The pattern has no `..`, so that a new labeled metric cannot be left without a value.
+        let metrics = OperatorMetrics::default();
+        let OperatorMetrics { rounds, restarts, reverts, is_controller: _, last_backup: _ } =
+            &metrics;
+        rounds.get_or_create(&[("role", "agent"), ("result", "ok")]).inc();
+        restarts.get_or_create(&[("component", "etcd")]).inc();
+        reverts.get_or_create(&[("component", "etcd")]).inc();
+
+        let mut scrape = String::new();
+        prometheus_client::encoding::prometheus_text::encode(&mut scrape, &metrics.registry())
+            .unwrap();
+        mainstay_testing::assert_metrics_documented("operator", &scrape);
+    }
 }

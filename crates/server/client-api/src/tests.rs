@@ -15,6 +15,7 @@ mod listeners;
 mod lock;
 mod member;
 mod metrics;
+mod metrics_page;
 mod network;
 mod peer;
 mod peer_metrics;

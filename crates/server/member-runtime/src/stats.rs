@@ -78,19 +78,19 @@ mainstay_metrics::declare! {
         backend_defrag: Histogram(0.1, 2.0, 13) = "etcd_disk_backend_defrag_duration_seconds",
         /// How long snapshots of the backend took.
         backend_snapshot: Histogram(0.01, 2.0, 17) = "etcd_disk_backend_snapshot_duration_seconds",
-        /// Whether a defragmentation runs.
+        /// 1 while a defragmentation is running.
         defrag_inflight: Gauge = "etcd_disk_defrag_inflight",
         /// How long syncs of .snap files took.
         snap_fsync: Histogram(0.001, 2.0, 14) = "etcd_snap_fsync_duration_seconds",
         /// How long saving .snap files took.
         snap_save: Histogram(0.001, 2.0, 14) = "etcd_debugging_snap_save_total_duration_seconds",
-        /// How long receiving and storing a db that a leader sent took.
+        /// Time taken to receive and store a database from the leader.
         snap_db_save: Histogram(0.1, 2.0, 10) = "etcd_snap_db_save_total_duration_seconds",
-        /// How long syncs of a db that a leader sent took.
+        /// Time taken to sync a database received from the leader.
         snap_db_fsync: Histogram(0.001, 2.0, 14) = "etcd_snap_db_fsync_duration_seconds",
-        /// 1 while a leader's snapshot is installed.
+        /// 1 while a leader's snapshot is being installed.
         snapshots_applying: Gauge = "etcd_server_snapshot_apply_in_progress_total",
-        /// Learners promoted while this member led.
+        /// Learners promoted while this member was the leader.
         learners_promoted: Counter = "etcd_server_learner_promote_successes",
         /// Entries that took longer than --warning-apply-duration.
         slow_apply: Counter = "etcd_server_slow_apply_total",
@@ -132,21 +132,21 @@ mainstay_metrics::declare! {
         watch_streams: Gauge = "etcd_debugging_mvcc_watch_stream_total",
         /// Watchers.
         watchers: Gauge = "etcd_debugging_mvcc_watcher_total",
-        /// Watchers that read history.
+        /// Watchers that are catching up on past events.
         slow_watchers: Gauge = "etcd_debugging_mvcc_slow_watcher_total",
         /// Events that wait to be sent.
         pending_events: Gauge = "etcd_debugging_mvcc_pending_events_total",
         /// How long sending events to a watcher took.
         watch_send: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
-        /// How long sending events to a watcher took, by event.
+        /// Time taken to send events to a watcher, per event.
         watch_send_per_event: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
-        /// How long sending that a watcher was created or cancelled took.
+        /// Time taken to send the confirmation of a created or canceled watcher.
         watch_send_control: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
         /// How long sending a progress notification took.
         watch_send_progress: Histogram(0.001, 2.0, 14) = "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
         /// Bytes of keys and values put.
         put_bytes: Gauge = "etcd_debugging_mvcc_total_put_size_in_bytes",
-        /// How long a slice of a compaction took.
+        /// Time taken by one batch of a compaction.
         compaction_pause_ms: Histogram(1.0, 2.0, 13) = "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
         /// How long compactions held the index.
         index_compaction_pause_ms: Histogram(0.5, 2.0, 14) = "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",

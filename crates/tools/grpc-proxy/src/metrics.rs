@@ -117,3 +117,19 @@ impl Drop for CallMetrics {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstay_grpc::method::METHODS;
+
+    use super::*;
+
+    #[test]
+    fn proxy_metrics_are_documented() {
+        let metrics = Rc::new(ProxyMetrics::default());
+        drop(metrics.start_call(&METHODS[0]));
+
+        let scrape = metrics.render(&MemoryBudget::for_tests());
+        mainstay_testing::assert_metrics_documented("proxy", &scrape);
+    }
+}

@@ -251,3 +251,15 @@ async fn serve_metrics(listener: TcpListener, stats: Arc<StandbyStats>) {
         let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standby_metrics_are_documented() {
+        let mut table = MetricsTable::default();
+        StandbyStats::default().report(&mut table);
+        mainstay_testing::assert_metrics_documented("standby", &table.into_text());
+    }
+}
