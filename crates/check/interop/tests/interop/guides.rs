@@ -1,4 +1,4 @@
-//! Runs the commands in the README and the tutorial, and checks that they print what is documented.
+//! Runs the commands in the README, the tutorial and the guides, and checks their output.
 
 use std::fmt::Write as _;
 
@@ -20,18 +20,32 @@ const SCRIPT_PRELUDE: &str = r#"
     }
 "#;
 
+/// Starts one member that serves all three addresses used in the guides. With three members, an
+/// election on a busy machine could fail a command that must not be repeated.
+const START_MEMBER: &str = "
+    export NO_PROXY='*'
+    ip address add 10.0.0.1/24 dev lo
+    etcd --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://10.0.0.1:2379 \
+      --election-timeout 30000 --bcrypt-cost 4 2> member.log &
+    shows OK 'etcdctl put key value'
+";
+
 /// Returns the `sh` and `console` blocks of a page as one script.
 fn extract_script(page: &str) -> String {
     let shell_quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let mut script = String::new();
     for block in page.split("```").skip(1).step_by(2) {
+        if block.starts_with("text\n") {
+            continue;
+        }
         if let Some(commands) = block.strip_prefix("sh\n") {
             script += commands;
             continue;
         }
 
         for step in block.strip_prefix("console").expect("a known language").split("\n$ ").skip(1) {
-            let (command, output) = step.split_once('\n').unwrap_or((step, ""));
+            let step = step.replace("\\\n", "");
+            let (command, output) = step.split_once('\n').unwrap_or((&step, ""));
             writeln!(script, "shows {} {}", shell_quote(output.trim_end()), shell_quote(command))
                 .expect("writing to a String cannot fail");
         }
@@ -39,8 +53,8 @@ fn extract_script(page: &str) -> String {
     script
 }
 
-/// Runs a page's commands in a separate network namespace, because they use fixed ports.
-fn run_page_commands(page: &str) {
+/// Runs `setup` and a page's commands in a new network namespace, because they use fixed ports.
+fn run_page_commands(setup: &str, page: &str) {
     let Some(mut bash) =
         find_tool("ip").and(unshare_command(&["--user", "--map-root-user", "--net"]))
     else {
@@ -49,7 +63,7 @@ fn run_page_commands(page: &str) {
 
     let directory = TestDirectory::new("guide");
     let script = extract_script(page);
-    assert!(script.contains("snapshot restore"), "{script}");
+    assert!(script.contains("etcdctl "), "{script}");
 
     let binary_dir = mainstay_binary("etcd").with_file_name("");
     let search_path =
@@ -57,7 +71,7 @@ fn run_page_commands(page: &str) {
     bash.args([
         "bash",
         "-ec",
-        &format!("{SCRIPT_PRELUDE}{script}"),
+        &format!("{SCRIPT_PRELUDE}{setup}{script}"),
         &TIMEOUT.as_secs().to_string(),
     ]);
     // Avoid timeouts: a write that timed out may have been applied, so retrying it is not safe.
@@ -76,11 +90,27 @@ fn run_page_commands(page: &str) {
 fn readme_commands_print_documented_output() {
     let mut sections = include_str!("../../../../../README.md").split("\n## ");
     run_page_commands(
+        "",
         sections.find(|section| section.starts_with("Try it")).expect("the section exists"),
     );
 }
 
 #[test]
 fn tutorial_commands_print_documented_output() {
-    run_page_commands(include_str!("../../../../../docs/tutorial.md"));
+    run_page_commands("", include_str!("../../../../../docs/tutorial.md"));
+}
+
+#[test]
+fn users_guide_commands_print_documented_output() {
+    run_page_commands(START_MEMBER, include_str!("../../../../../docs/guides/users.md"));
+}
+
+#[test]
+fn disk_space_guide_commands_print_documented_output() {
+    run_page_commands(START_MEMBER, include_str!("../../../../../docs/guides/disk-space.md"));
+}
+
+#[test]
+fn proxy_guide_commands_print_documented_output() {
+    run_page_commands(START_MEMBER, include_str!("../../../../../docs/guides/proxy.md"));
 }

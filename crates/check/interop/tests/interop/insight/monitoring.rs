@@ -198,6 +198,7 @@ fn promtool_accepts_alert_rules_and_dashboard_queries() {
         ("check", file),
         ("check", deploy_path("archive-alerts.yaml")),
         ("check", deploy_path("monitoring/alerts.yaml")),
+        ("check", deploy_path("monitoring/availability-alerts.yaml")),
         ("test", deploy_path("monitoring/alerts-test.yaml")),
     ] {
         let output = Command::new(&promtool)
