@@ -113,6 +113,7 @@ kubeadm: copy {dir}/clients/root to /etc/kubernetes/pki/etcd, and add to Cluster
 Patroni: copy {dir}/clients/anonymous to /etc/patroni/etcd, owned by postgres, and configure:
   etcd3:
     hosts: [{addresses}]
+    use_proxies: true
     protocol: https
     cacert: /etc/patroni/etcd/ca.crt
     cert: /etc/patroni/etcd/client.crt

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_config::{ConfigOutcome, ConfigSources};
+use mainstay_config::{ConfigNotice, ConfigOutcome, ConfigSources};
 use mainstay_encryption::EncryptionKeys;
 
 use super::inventory::{HostAddress, MEMBER_COMMON_NAME};
@@ -103,8 +103,8 @@ fn validate(settings: &str) -> Result<()> {
     let env = parse_env_file(settings)?;
     let read_file = &|_: &str| Err(std::io::Error::other("it would override all other settings"));
     let sources = ConfigSources { args: &[], env: &env, read_file, default_host: &|| None };
-    let config = match mainstay_config::load(&sources) {
-        ConfigOutcome::Run { config, .. } => config,
+    let (config, notices) = match mainstay_config::load(&sources) {
+        ConfigOutcome::Run { config, notices } => (config, notices),
         ConfigOutcome::Refused { error, .. } => bail!(error),
         ConfigOutcome::Print { stderr, .. } => {
             bail!(
@@ -114,6 +114,11 @@ fn validate(settings: &str) -> Result<()> {
         }
     };
 
+    for notice in notices {
+        if let ConfigNotice::UnknownVariable { name, advice } = notice {
+            bail!("{name} is unknown: {}", advice.unwrap_or("see docs/reference/flags.md"));
+        }
+    }
     if let Some(archive) = &config.archive {
         check_archive_url(&archive.url).context("ETCD_ARCHIVE_URL")?;
     }

@@ -163,6 +163,7 @@ fn invalid_shared_settings_change_nothing() {
     let dir = ClusterDir::prepared("a");
     for (line, reason) in [
         ("ETCD_QUOTA_BACKEND_BYTES=much", "much"),
+        ("ETCD_QOUTA=1", "ETCD_QOUTA is unknown"),
         ("ETCD_WAL_DIR=/wal", "--wal-dir"),
         ("export ETCD_LOG_LEVEL=warn", "NAME=VALUE"),
     ] {
