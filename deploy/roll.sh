@@ -5,15 +5,16 @@ set -euo pipefail
 
 print_usage() {
   cat <<'USAGE'
-Usage: roll.sh [OPTION...] --restart COMMAND
+Usage: roll.sh [OPTION...] --unit NAME [--swap COMMAND]
        roll.sh [OPTION...] --stop COMMAND [--swap COMMAND] --start COMMAND
 
 For each voter: checks that all voters are healthy and no alarm is raised, transfers leadership,
 runs the commands, and waits until the member has caught up. Exits with 1 at the first failure.
 
-The commands run on this machine, with the host of the member's client URL in $HOST. The restart
-or stop command must not return until the old process has exited, like systemctl.
+The commands run on this machine, with the host of the member's client URL in $HOST. The stop
+command must not return until the old process has exited, like systemctl.
 
+  --unit NAME          stop and start this systemd unit with `ssh root@$HOST systemctl`
   --endpoints URL,...  members of the cluster (default: ETCDCTL_ENDPOINTS)
   --member URL         roll only this member; --endpoints must then list all voters
   --timeout SECONDS    how long to wait for each step (default: 120)
@@ -30,7 +31,7 @@ usage_error() { log "$*; see --help"; exit 2; }
 etcdctl=${ETCDCTL:-etcdctl}
 member=
 endpoints=${ETCDCTL_ENDPOINTS:-}
-restart=
+unit=
 stop=
 start=
 swap=
@@ -42,7 +43,7 @@ while [ $# -gt 0 ]; do
   case $1 in
     --member) member=${2:-} ;;
     --endpoints) endpoints=${2:-} ;;
-    --restart) restart=${2:-} ;;
+    --unit) unit=${2:-} ;;
     --stop) stop=${2:-} ;;
     --start) start=${2:-} ;;
     --swap) swap=${2:-} ;;
@@ -56,10 +57,12 @@ done
 
 [ -n "$endpoints" ] || usage_error "set --endpoints or ETCDCTL_ENDPOINTS"
 [[ $timeout_secs =~ ^[0-9]+$ ]] || usage_error "--timeout must be a number of seconds"
-if [ -n "$restart" ]; then
-  [ -z "$stop$swap$start" ] || usage_error "--restart cannot be combined with --stop, --swap or --start"
+if [ -n "$unit" ]; then
+  [ -z "$stop$start" ] || usage_error "--unit cannot be combined with --stop or --start"
+  stop="ssh root@\$HOST systemctl stop $unit"
+  start="ssh root@\$HOST systemctl start $unit"
 elif [ -z "$stop" ] || [ -z "$start" ]; then
-  usage_error "pass --restart, or --stop and --start"
+  usage_error "pass --unit, or --stop and --start"
 fi
 
 # IPv6 endpoints look like file name patterns.
@@ -94,6 +97,10 @@ wait_until() { # DESCRIPTION COMMAND...
 check_cluster() {
   other_endpoints=$(tr , '\n' <<<"$endpoints" | grep -vxF "$member" || true)
   [ -n "$other_endpoints" ] || fail "no endpoint other than $member: list all members in --endpoints. A single-member cluster only needs a restart"
+
+  # An alarm also fails the health check, so report it first.
+  alarms=$(run_etcdctl "$member" alarm list) || fail "cannot list the alarms, so $member is not healthy; $progress"
+  [ -z "$alarms" ] || fail "an alarm is raised (${alarms//$'\n'/, }); $progress"
   for endpoint in $member $other_endpoints; do
     is_healthy "$endpoint" || fail "$endpoint is not healthy; $progress"
   done
@@ -106,9 +113,6 @@ check_cluster() {
   for id in $(sed '/, true$/d; s/,.*//; s/^0*//' <<<"$members"); do
     grep -qxF "$id" <<<"$healthy_ids" || fail "voter $id is not among the healthy --endpoints; $progress"
   done
-
-  alarms=$(run_etcdctl "$member" alarm list) || fail "cannot list the alarms of $member; $progress"
-  [ -z "$alarms" ] || fail "an alarm is raised; $progress"
 }
 
 # Fails if the member does not respond or reports no leader, because it may then be the leader.
@@ -156,17 +160,12 @@ roll_member() {
   wait_until "$member has transferred leadership; $progress" transfer_leadership
   wait_until "another member reports its index; $progress" record_raft_index
 
-  if [ -n "$restart" ]; then
-    log "restarting $member"
-    run_user_command "$restart"
-  else
-    log "stopping $member"
-    run_user_command "$stop"
-    wait_until "$member is gone" is_unreachable
-    run_user_command "$swap"
-    log "starting $member"
-    run_user_command "$start"
-  fi
+  log "stopping $member"
+  run_user_command "$stop"
+  wait_until "$member is gone" is_unreachable
+  run_user_command "$swap"
+  log "starting $member"
+  run_user_command "$start"
 
   wait_until "$member is healthy" is_healthy "$member"
   wait_until "$member has caught up" has_caught_up

@@ -63,6 +63,9 @@ fn prepare_cluster(args: &PrepareArgs) -> Result<String> {
 
     let inventory = previous.clone().unwrap_or_default().update(&args.inventory)?;
     let ca = CertificateAuthority::open(&args.authority, inventory.days, &mut output)?;
+    if output.read(".gitignore")?.is_none() {
+        output.add(".gitignore", "*\n".to_owned());
+    }
     inventory.add_to(&mut output)?;
     let shared_settings = settings::update_shared(args.archive_url.as_deref(), &mut output)?;
 
@@ -78,12 +81,13 @@ fn prepare_cluster(args: &PrepareArgs) -> Result<String> {
     for client in inventory.all_clients() {
         let dir = format!("clients/{client}");
         let user = (client != ANONYMOUS_CLIENT).then_some(client);
-        output.add(format!("{dir}/ca.crt"), ca.trusted_pem());
+        output.add(format!("{dir}/ca.crt"), ca.trusted_pem() + &ca.chain_pem);
         ca.issue_client(user)?.add_to(&mut output, &dir, "client");
     }
     output.add("etcdctl.env", instructions::render_etcdctl_env(output.root(), &inventory)?);
 
-    let instructions = instructions::render(&args.dir, previous.as_ref(), &inventory, &ca)?;
+    let instructions =
+        instructions::render(&args.dir, output.root(), previous.as_ref(), &inventory, &ca)?;
     output.write()?;
     for host in &args.inventory.remove {
         output.remove_dir(&format!("hosts/{host}"))?;

@@ -25,6 +25,7 @@ use super::inventory::{HostAddress, INVENTORY_FILE, MEMBER_COMMON_NAME};
 use super::output::OutputDir;
 
 const CERT_FILE: &str = "ca.crt";
+const CHAIN_FILE: &str = "ca-chain.crt";
 const KEY_FILE: &str = "ca.key";
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_LIFETIME_DAYS: u16 = 3650;
@@ -45,6 +46,8 @@ pub(super) struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     trusted_certs: Vec<CertificateDer<'static>>,
     pool: CaPool,
+    /// The issuers of an intermediate CA. OpenSSL clients need them, but members do not get them.
+    pub(super) chain_pem: String,
     /// When the issued certificates expire.
     pub(super) leaf_expiry: Timestamp,
     /// When the CA itself expires.
@@ -75,12 +78,15 @@ impl CertificateAuthority {
         let key_path = args.ca_key.clone().unwrap_or_else(|| output.root().join(KEY_FILE));
 
         if output.read(CERT_FILE)?.is_some() {
-            let ca = Self::load(&cert_path, &key_path, leaf_days)?;
+            let mut ca = Self::load(&cert_path, &key_path, leaf_days)?;
+            if output.read(CHAIN_FILE)?.is_some() {
+                ca.chain_pem = encode_certs(&read_ca_certs(&output.root().join(CHAIN_FILE))?);
+            }
             if let Some(supplied_path) = &args.ca_cert {
                 ensure!(
                     read_ca_certs(supplied_path)?
                         .iter()
-                        .all(|cert| ca.trusted_certs.contains(cert)),
+                        .any(|cert| ca.trusted_certs.contains(cert)),
                     "--ca-cert differs from {}. To change the CA, see docs/guides/tls.md",
                     cert_path.display()
                 );
@@ -89,14 +95,17 @@ impl CertificateAuthority {
         }
 
         ensure!(
-            [KEY_FILE, INVENTORY_FILE, "hosts"]
-                .iter()
-                .all(|name| !output.root().join(name).exists()),
+            [KEY_FILE, INVENTORY_FILE].iter().all(|name| !output.root().join(name).exists()),
             "{} is missing. Copy it from one of the hosts, or use another --dir for a new cluster",
             cert_path.display()
         );
         let ca = if let Some(supplied_path) = &args.ca_cert {
-            Self::load(supplied_path, &key_path, leaf_days)?
+            let mut ca = Self::load(supplied_path, &key_path, leaf_days)?;
+            ca.separate_chain();
+            if !ca.chain_pem.is_empty() {
+                output.add(CHAIN_FILE, ca.chain_pem.clone());
+            }
+            ca
         } else {
             ensure!(args.ca_key.is_none(), "--ca-key needs --ca-cert for a new cluster");
             let IssuedCertificate { cert, key } = generate_ca(CA_LIFETIME_DAYS.max(leaf_days))?;
@@ -140,15 +149,22 @@ impl CertificateAuthority {
 
         let issuer = Issuer::new(issuer_params(signer)?, key);
         let leaf_expiry = expiry.min(now + DAY * u32::from(leaf_days));
-        Ok(Self { issuer, trusted_certs, pool, leaf_expiry, expiry })
+        Ok(Self { issuer, trusted_certs, pool, chain_pem: String::new(), leaf_expiry, expiry })
+    }
+
+    /// Trusts only the signing CA. Otherwise everything under a company's root would have access.
+    fn separate_chain(&mut self) {
+        let key_info = self.issuer.key().subject_public_key_info();
+        let (signers, chain): (Vec<_>, Vec<_>) = self.trusted_certs.drain(..).partition(|der| {
+            Certificate::from_der(der).is_ok_and(|cert| cert.key_info() == key_info)
+        });
+        self.trusted_certs = signers;
+        self.chain_pem = encode_certs(&chain);
     }
 
     /// Encodes the trusted certificates. Their file is not copied, because it may contain a key.
     pub(super) fn trusted_pem(&self) -> String {
-        let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-        let blocks =
-            self.trusted_certs.iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
-        blocks.map(|block| pem::encode_config(&block, config)).collect()
+        encode_certs(&self.trusted_certs)
     }
 
     /// Issues the certificate that a member presents to clients and peers.
@@ -203,6 +219,12 @@ impl CertificateAuthority {
         }
         Ok(IssuedCertificate { cert, key })
     }
+}
+
+fn encode_certs(certs: &[CertificateDer<'_>]) -> String {
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    let blocks = certs.iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
+    blocks.map(|block| pem::encode_config(&block, config)).collect()
 }
 
 fn read_ca_certs(path: &Path) -> Result<Vec<CertificateDer<'static>>> {

@@ -15,6 +15,7 @@ const RELOAD_COMMAND: &str = "systemctl reload etcd-supervised";
 /// Returns the command's output. `previous` is the inventory before this run, if there was one.
 pub(super) fn render(
     dir: &Path,
+    absolute_dir: &Path,
     previous: Option<&Inventory>,
     inventory: &Inventory,
     ca: &CertificateAuthority,
@@ -31,9 +32,12 @@ pub(super) fn render(
     writeln!(text, "Hosts: {}", join_hosts(hosts, HostAddress::to_string, " "))?;
     let expiry_date = ca.leaf_expiry.strftime("%Y-%m-%d");
     let remedy = if ca.leaf_expiry < ca.expiry {
-        "Run this command again to renew them."
+        format!(
+            "To renew them:\n  mainstay-operator prepare-cluster --dir {}",
+            quote_path(absolute_dir)?
+        )
     } else {
-        "So does the CA: see docs/guides/tls.md."
+        "So does the CA: see docs/guides/tls.md.".to_owned()
     };
     writeln!(text, "The certificates expire on {expiry_date}. {remedy}")?;
     if hosts.len() < 3 {
@@ -75,10 +79,7 @@ pub(super) fn render(
             text,
             "\nIf the hosts or settings have changed, restart the members one at a time:"
         )?;
-        writeln!(
-            text,
-            "  /usr/share/mainstay/roll.sh --restart 'ssh root@$HOST systemctl restart etcd-supervised'"
-        )?;
+        writeln!(text, "  /usr/share/mainstay/roll.sh --unit etcd-supervised")?;
     }
     Ok(text + &render_client_settings(&dir, hosts))
 }
@@ -90,9 +91,9 @@ fn write_copy_commands(
     command: &str,
 ) -> Result<()> {
     for host in hosts {
-        let destination = format!("root@{}:{HOST_DIR}", host.url_host());
-        writeln!(text, "  scp -r {dir}/hosts/{host}/. {}", shlex::try_quote(&destination)?)?;
-        writeln!(text, "  ssh root@{host} '{command}'")?;
+        writeln!(text, "  tar -cC {dir}/hosts/{host} . | ssh root@{host} '")?;
+        writeln!(text, "    mkdir -p {HOST_DIR} && tar -xoC {HOST_DIR} &&")?;
+        writeln!(text, "    {command}'")?;
     }
     Ok(())
 }

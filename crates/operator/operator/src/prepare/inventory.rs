@@ -24,11 +24,14 @@ const COMMON_NAME_LEN_MAX: usize = 64;
 /// The arguments that change the inventory.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct InventoryArgs {
-    /// DNS names or IP addresses of the hosts. The hosts of earlier runs are kept.
+    /// DNS names or IP addresses of a new cluster's hosts.
     #[arg(value_name = "HOST")]
     pub(super) hosts: Vec<HostAddress>,
+    /// Add this host to an existing cluster. May be repeated.
+    #[arg(long, value_name = "HOST", conflicts_with = "hosts")]
+    add: Vec<HostAddress>,
     /// Forget this host and delete its files. May be repeated.
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", conflicts_with = "hosts")]
     pub(super) remove: Vec<HostAddress>,
     /// Also issue a client certificate for this etcd user. May be repeated.
     #[arg(long, value_name = "USER")]
@@ -58,8 +61,8 @@ impl HostAddress {
         self.0.parse().ok()
     }
 
-    /// Returns the host as it is written in a URL or for `scp`: an IPv6 address is in brackets.
-    pub(super) fn url_host(&self) -> String {
+    /// Returns the host as it is written in a URL: an IPv6 address is in brackets.
+    fn url_host(&self) -> String {
         match self.ip() {
             Some(IpAddr::V6(_)) => format!("[{self}]"),
             _ => self.to_string(),
@@ -136,7 +139,14 @@ impl Default for Inventory {
 impl Inventory {
     /// Reads the inventory of the previous run, if there was one.
     pub(super) fn read(output: &OutputDir) -> Result<Option<Inventory>> {
-        let Some(json) = output.read(INVENTORY_FILE)? else { return Ok(None) };
+        let Some(json) = output.read(INVENTORY_FILE)? else {
+            ensure!(
+                !output.root().join("hosts").exists(),
+                "{} is missing. Restore it from a backup, or use another --dir for a new cluster",
+                output.root().join(INVENTORY_FILE).display()
+            );
+            return Ok(None);
+        };
         let inventory = serde_json::from_str(&json).with_context(|| {
             format!("{} is invalid", output.root().join(INVENTORY_FILE).display())
         })?;
@@ -152,14 +162,21 @@ impl Inventory {
     pub(super) fn update(mut self, args: &InventoryArgs) -> Result<Inventory> {
         for host in &args.remove {
             ensure!(self.hosts.contains(host), "--remove: {host} is not a host of this cluster");
-            ensure!(!args.hosts.contains(host), "--remove: {host} is also listed as a host to add");
+            ensure!(!args.add.contains(host), "--remove: {host} is also listed as a host to add");
             self.hosts.retain(|other| other != host);
             // New hosts that know none of the existing ones would bootstrap a second cluster.
             ensure!(!self.hosts.is_empty(), "--remove: at least one existing host must remain");
         }
 
         check_unique(&args.hosts)?;
-        for host in &args.hosts {
+        ensure!(
+            self.hosts.is_empty()
+                || args.hosts.is_empty()
+                || BTreeSet::from_iter(&self.hosts) == BTreeSet::from_iter(&args.hosts),
+            "{INVENTORY_FILE} already lists other hosts. Change them with --add and --remove, or \
+             use another --dir for a new cluster"
+        );
+        for host in args.hosts.iter().chain(&args.add) {
             if !self.hosts.contains(host) {
                 self.hosts.push(host.clone());
             }

@@ -45,12 +45,14 @@ impl OutputDir {
         let describe_failure = |path: &Path| format!("cannot write {}", path.display());
         let mut staged_files = Vec::new();
         for (path, contents) in &self.pending_files {
-            let dir = path.parent().unwrap_or(&self.root);
-            let temp_path = stage_file(dir, contents).with_context(|| describe_failure(path))?;
+            let temp_path =
+                stage_file(&self.root, contents).with_context(|| describe_failure(path))?;
             staged_files.push((temp_path, path));
         }
 
         for (temp_path, path) in staged_files {
+            let dir = path.parent().unwrap_or(&self.root);
+            create_private_directory(dir).with_context(|| describe_failure(dir))?;
             temp_path.persist(path).with_context(|| describe_failure(path))?;
         }
         // The files in subdirectories can be generated again, but the CA cannot.

@@ -2,6 +2,7 @@
 //!
 //! They are variables rather than flags, because upstream etcd ignores variables that it lacks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -89,18 +90,24 @@ ETCD_PEER_KEY_FILE={HOST_DIR}/member.key
 ETCD_PEER_TRUSTED_CA_FILE={HOST_DIR}/ca.crt
 ETCD_PEER_CLIENT_CERT_AUTH=true
 ETCD_PEER_CERT_ALLOWED_CN={MEMBER_COMMON_NAME}
-
-{}
-",
-        shared_settings.trim_end()
+"
     );
-    validate(&settings).with_context(|| format!("{SHARED_FILE} is invalid"))?;
-    Ok(settings)
+    validate(&settings, shared_settings).with_context(|| format!("{SHARED_FILE} is invalid"))?;
+    Ok(format!("{settings}\n{}\n", shared_settings.trim_end()))
 }
 
-/// Checks an environment file with the member's own configuration parser.
-fn validate(settings: &str) -> Result<()> {
-    let env = parse_env_file(settings)?;
+/// Checks a host's settings with the member's own configuration parser.
+fn validate(generated_settings: &str, shared_settings: &str) -> Result<()> {
+    let mut variables = parse_env_file(generated_settings)?;
+    for (name, value) in parse_env_file(shared_settings)? {
+        ensure!(
+            !variables.contains_key(&name) || name.starts_with("ETCD_LISTEN_"),
+            "remove {name}, which is generated for each host"
+        );
+        variables.insert(name, value);
+    }
+
+    let env = Vec::from_iter(variables);
     let read_file = &|_: &str| Err(std::io::Error::other("it would override all other settings"));
     let sources = ConfigSources { args: &[], env: &env, read_file, default_host: &|| None };
     let (config, notices) = match mainstay_config::load(&sources) {
@@ -126,9 +133,9 @@ fn validate(settings: &str) -> Result<()> {
 }
 
 /// Parses lines of the form `NAME=VALUE`. As in systemd, the last value of a variable counts.
-fn parse_env_file(text: &str) -> Result<Vec<(String, String)>> {
-    let mut variables = std::collections::BTreeMap::new();
-    for line in text.lines().map(str::trim) {
+fn parse_env_file(text: &str) -> Result<BTreeMap<String, String>> {
+    let mut variables = BTreeMap::new();
+    for (index, line) in text.lines().map(str::trim).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
@@ -136,10 +143,10 @@ fn parse_env_file(text: &str) -> Result<Vec<(String, String)>> {
         let (name, value) = line
             .split_once('=')
             .filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
-            .with_context(|| format!("expected NAME=VALUE, found: {line}"))?;
+            .with_context(|| format!("line {} is not of the form NAME=VALUE", index + 1))?;
         variables.insert(name.to_owned(), value.trim_matches(['"', '\'']).to_owned());
     }
-    Ok(variables.into_iter().collect())
+    Ok(variables)
 }
 
 /// Checks the form of an archive's URL, without accessing the archive.

@@ -122,7 +122,7 @@ fn second_run_renews_certificates_and_keeps_ca_and_options() {
 fn added_host_is_listed_last_and_gets_edited_settings() {
     let dir = ClusterDir::prepared("c b");
     fs::write(dir.path("settings.env"), "ETCD_LOG_LEVEL=warn").unwrap();
-    dir.run("[FD00:0::1] C. --remove b --archive-url s3://bucket").unwrap();
+    dir.run("--add [FD00:0::1] --add C. --remove b --archive-url s3://bucket").unwrap();
 
     let settings = dir.read("hosts/fd00::1/etcd.env");
     for line in [
@@ -138,14 +138,18 @@ fn added_host_is_listed_last_and_gets_edited_settings() {
 #[test]
 fn invalid_arguments_change_nothing() {
     ClusterDir::empty().assert_rejected("", "there is no cluster");
-    for dir in [ClusterDir::empty(), ClusterDir::prepared("a")] {
+    ClusterDir::empty().assert_rejected("--add b", "there is no cluster");
+    ClusterDir::empty().assert_rejected("10.0.0.1 fd00::1", "either IPv4 or IPv6");
+    ClusterDir::prepared("a").assert_rejected("b", "already lists other hosts");
+    ClusterDir::prepared("a").assert_rejected("--add b --remove a", "must remain");
+
+    for dir in [ClusterDir::empty(), ClusterDir::prepared("b")] {
         for host in ["../x", "..", "b:2379", "https://b", "b,c", "root@b", "10.0.0.256", "0.0.0.0"]
         {
             dir.assert_rejected(host, "expected the DNS name");
         }
         for (args, reason) in [
             ("b B", "listed twice"),
-            ("10.0.0.1 fd00::1", "either IPv4 or IPv6"),
             ("b --remove a", "--remove"),
             ("b --client etcd-member", "reserved"),
             ("b --client ../x", "--client"),
@@ -164,6 +168,7 @@ fn invalid_shared_settings_change_nothing() {
     for (line, reason) in [
         ("ETCD_QUOTA_BACKEND_BYTES=much", "much"),
         ("ETCD_QOUTA=1", "ETCD_QOUTA is unknown"),
+        ("ETCD_DATA_DIR=/other", "remove ETCD_DATA_DIR"),
         ("ETCD_WAL_DIR=/wal", "--wal-dir"),
         ("export ETCD_LOG_LEVEL=warn", "NAME=VALUE"),
     ] {
@@ -195,6 +200,22 @@ fn external_ca_signs_without_its_key_being_copied() {
     assert!(fs::read_to_string(ca_dir.path().join("ca.pem")).unwrap().starts_with(&distributed_ca));
     assert!(!distributed_ca.contains("KEY-") && !dir.path("ca.key").exists());
     assert!(dir.verify("hosts/a/member.crt", CertificatePurpose::Server).is_some());
+}
+
+#[test]
+fn chain_of_external_ca_is_given_only_to_clients() {
+    let ca_dir = tempfile::tempdir().unwrap();
+    let flags = write_external_ca(&ca_dir, |_| {});
+    let other_ca = ClusterDir::prepared("a").read("ca.crt");
+    let path = ca_dir.path().join("ca.pem");
+    fs::write(&path, fs::read_to_string(&path).unwrap() + &other_ca).unwrap();
+
+    let dir = ClusterDir::empty();
+    for _ in 0..2 {
+        dir.run(&format!("a {flags}")).unwrap();
+        assert!(!dir.read("hosts/a/ca.crt").contains(&other_ca));
+        assert!(dir.read("clients/root/ca.crt").contains(&other_ca));
+    }
 }
 
 #[test]
