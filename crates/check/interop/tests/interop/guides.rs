@@ -114,3 +114,17 @@ fn disk_space_guide_commands_print_documented_output() {
 fn proxy_guide_commands_print_documented_output() {
     run_page_commands(START_MEMBER, include_str!("../../../../../docs/guides/proxy.md"));
 }
+
+/// These commands need three hosts. `.ci/hosts` runs the guide, so the README must agree with it.
+#[test]
+fn readme_cluster_commands_match_cluster_guide() {
+    let guide = include_str!("../../../../../docs/guides/cluster.md");
+    let mut sections = include_str!("../../../../../README.md").split("\n## ");
+    let section = sections.find(|section| section.starts_with("Create a cluster"));
+    let script = extract_script(section.expect("the section exists"));
+
+    assert!(script.contains("prepare-cluster"), "{script}");
+    for line in script.lines() {
+        assert!(guide.contains(line), "the README has a command that the guide lacks: {line}");
+    }
+}
