@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Restores a snapshot into a new directory, and makes that the data directory of etcd's systemd
-# unit. See docs/systemd.md for when to use it, and for the steps before and after.
+# unit. See docs/migration/systemd.md for when to use it, and for the steps before and after.
 #
 #   systemd-restore.sh [--root DIR] [--unit NAME] [--name NAME] [--peer-urls URLS]
 #                      [--bump-revision N] --to DIRECTORY FILE
@@ -85,6 +85,10 @@ fail() { log "$*"; exit 1; }
 
 # 1. Read the unit's configuration: the unit file, its drop-ins and its environment files.
 [ -r "$snapshot" ] || fail "$snapshot cannot be read"
+# The settings of a supervised host are generated, so the next renewal would bring back the old data.
+if [ "$unit" = etcd-supervised ] || [ -L "$root/etc/systemd/system/multi-user.target.wants/$unit-supervised.service" ]; then
+  fail "this host runs etcd-supervised; follow \"Restore a backup\" in docs/guides/cluster.md"
+fi
 # A failed restore deletes the new directory, so it must not exist yet. Normalize the path first,
 # because one such as new/../old would hide an existing directory.
 [ ! -e "$(realpath -m -- "$root$new_dir")" ] || fail "$root$new_dir already exists; choose a new directory"
@@ -124,7 +128,7 @@ case $config_file in
 esac
 [ -d "$root$old_dir" ] || fail "the data directory of $unit is not a directory: $old_dir"
 [ -z "$(read_setting wal-dir)" ] ||
-  fail "$unit would use its old log in $(read_setting wal-dir) with the restored data; restore without this script (docs/systemd.md)"
+  fail "$unit would use its old log in $(read_setting wal-dir) with the restored data; restore without this script (docs/migration/systemd.md)"
 
 name=${name:-$(read_setting name)}
 name=${name:-default}

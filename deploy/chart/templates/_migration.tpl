@@ -1,4 +1,4 @@
-{{/* Checks that apply to the upgrade from Bitnami's chart (docs/from-bitnami.md). checks.yaml calls them. */}}
+{{/* Checks that apply to the upgrade from Bitnami's chart (docs/migration/from-bitnami.md). checks.yaml calls them. */}}
 
 {{- define "mainstay.checkMigratedSettings" }}
   {{- $env := .Live.env }}

@@ -3,14 +3,14 @@
 //! One operator runs on each control plane host. Its *agent* changes only the files of that host.
 //! The operator that holds the leader Lease is also the *controller*, which changes Kubernetes
 //! objects, etcd's membership and the encryption keys. Both work in *reconciliation rounds*: they
-//! observe the current state, and then act on it. `docs/operator.md` lists what the operator does
-//! and never does.
+//! observe the current state, and then act on it. `docs/kubernetes/operator.md` lists what the
+//! operator does and never does.
 //!
 //! As in OpenShift, a component's *revision* is a numbered version of its static pod manifest. It
 //! is unrelated to etcd's MVCC revision.
 //!
-//! The same binary provides the manual backup and restore commands (`runbooks`) and the `supervise`
-//! command (`supervisor`).
+//! The same binary provides the manual backup and restore commands (`runbooks`), the `supervise`
+//! command (`supervisor`) and the `prepare-cluster` command (`prepare`).
 //!
 //! This crate performs the I/O, while `mainstay-operator-plan` decides which step comes next. The
 //! agent and the controller must not assume that a member runs Mainstay rather than upstream etcd.
@@ -37,6 +37,7 @@ mod leases;
 mod manifest;
 mod member_flags;
 mod metrics;
+mod prepare;
 mod rewrite;
 mod runbooks;
 mod supervisor;
@@ -84,6 +85,7 @@ fn main() -> ExitCode {
     let result = match flags.command {
         Some(OperatorCommand::CreateSecret(args)) => return chart_secrets::run(&args),
         Some(OperatorCommand::Crds) => print_crds(),
+        Some(OperatorCommand::PrepareCluster(args)) => return prepare::run(&args),
         Some(OperatorCommand::Runbook(runbook)) => return runbook.run(),
         Some(OperatorCommand::Supervise(flags)) => return supervisor::run(&flags),
         None => start_operator(flags),
