@@ -155,14 +155,12 @@ impl ClusterFacts {
 }
 
 fn check_quorum(facts: &ClusterFacts) -> Option<Finding> {
-    if facts
-        .find_member(|member| member.status.as_ref().is_some_and(|status| status.leader != 0))
-        .is_some()
-    {
+    // A learner never campaigns, so it keeps reporting a leader that is gone.
+    let voters = || facts.cluster.members.iter().filter(|member| !member.is_learner);
+    if voters().flat_map(|member| &member.status).any(|status| status.leader != 0) {
         return None;
     }
 
-    let voters = || facts.cluster.members.iter().filter(|member| !member.is_learner);
     let responding_voters = voters().filter(|member| member.status.is_some()).count();
     let voter_count = voters().count();
 

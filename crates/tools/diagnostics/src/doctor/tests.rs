@@ -271,6 +271,17 @@ fn injected_fault_triggers_only_matching_doctor_rule() {
 }
 
 #[test]
+fn doctor_reports_lost_quorum_although_learner_remembers_leader() {
+    let mut facts = healthy_cluster_facts();
+    facts.cluster.members[0].status = None;
+    facts.cluster.members[1].status.as_mut().unwrap().leader = 0;
+    last_member(&mut facts).is_learner = true;
+
+    let text = facts.diagnose().to_text();
+    assert!(text.contains("Only 1 of 2 voting members"), "{text}");
+}
+
+#[test]
 fn every_doctor_rule_is_tested_and_documented() {
     let manual = include_str!("../../../../../docs/guides/insight.md");
     for (rule, ..) in RULES {
