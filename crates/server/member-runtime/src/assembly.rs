@@ -78,7 +78,7 @@ pub enum PartName {
 }
 
 impl PartName {
-    pub(crate) fn thread_name(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             PartName::Log => "log",
             PartName::LogRead => "log-read",

@@ -1,4 +1,4 @@
-//! Threading infrastructure: queues, the read pool, the stop signal and the watchdog.
+//! Threading infrastructure: queues, workers, the read pool, the stop signal and the watchdog.
 
 pub(crate) mod part;
 pub(crate) mod queue;
@@ -6,3 +6,4 @@ pub(crate) mod queue_counter;
 pub(crate) mod read_pool;
 pub(crate) mod stop;
 pub(crate) mod watchdog;
+pub(crate) mod workers;

@@ -25,6 +25,7 @@ use crate::threads::part::{NextTurn, Part, earliest_deadline};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::queue_counter::QueueCounter;
 use crate::threads::stop::StopSignal;
+use crate::threads::workers;
 use progress::SyncProgress;
 pub(crate) use write_checker::LogWriteChecker;
 use writer::PersistBatch;
@@ -213,10 +214,19 @@ impl LogWriteLoop {
         if self.batch.is_none() {
             self.fill_batch();
         }
-        self.write_batch()?;
+        let must_notify_raft = self.write_batch()?;
+        let has_disk_work =
+            self.postponed_command.is_some() || self.writer.segment_preallocation_time().is_some();
+        if !has_disk_work && self.next_round_at.is_none() && self.commands.is_empty() {
+            workers::begin_handoff();
+        }
+        if must_notify_raft {
+            self.consensus.process_pending_work();
+        }
 
         match self.postponed_command {
             Some(LogCommand::Stop) => self.writer.sync_at_shutdown().map(|()| NextTurn::Never),
+            None if !has_disk_work => Ok(NextTurn::OnInput(self.next_round_at)),
             None if self.commands.is_empty() => {
                 // The next segment is prepared while the thread is idle.
                 self.writer.prepare_next_segment();
@@ -256,8 +266,9 @@ impl LogWriteLoop {
         }
     }
 
-    /// Makes the batch durable, and only then sends its messages and notifies Raft.
-    fn write_batch(&mut self) -> Result<(), WalError> {
+    /// Makes the batch durable, and only then sends its messages. Returns whether the batch
+    /// contained a write that Raft is waiting for.
+    fn write_batch(&mut self) -> Result<bool, WalError> {
         let log = &*self.log;
         if let Some(batch) = &mut self.batch {
             self.writer.save(batch)?;
@@ -269,7 +280,7 @@ impl LogWriteLoop {
         let Some(PersistBatch { then_send, last_write_id: Some(write_id), count, bytes, .. }) =
             self.batch.take()
         else {
-            return Ok(());
+            return Ok(false);
         };
         if !then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
@@ -280,8 +291,7 @@ impl LogWriteLoop {
         log.queued_count.subtract(count, Ordering::AcqRel);
         log.queued_bytes.subtract(bytes as usize, Ordering::Relaxed);
         log.progress.record_durable(count);
-        self.consensus.process_pending_work();
-        Ok(())
+        Ok(true)
     }
 }
 

@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Waker;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::threads::queue_counter::QueueCounter;
 
@@ -40,6 +41,8 @@ struct SharedQueue<T> {
     receiver_count: QueueCounter,
     /// See [`Inbox::take_wakeup`].
     wakeup_flag: Arc<AtomicBool>,
+    /// See [`Inbox::add_waker`].
+    wakers: RwLock<Vec<Waker>>,
 }
 
 struct QueueState<T> {
@@ -75,6 +78,7 @@ pub(crate) fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
         sender_count: QueueCounter::new(1),
         receiver_count: QueueCounter::new(1),
         wakeup_flag: Arc::default(),
+        wakers: RwLock::default(),
     });
     (Sender(Arc::clone(&queue)), Receiver(queue))
 }
@@ -185,6 +189,9 @@ impl<T> Sender<T> {
         if has_sleeping_receiver {
             self.0.not_empty.notify_one();
         }
+        for waker in &*self.0.wakers.read() {
+            waker.wake_by_ref();
+        }
     }
 }
 
@@ -200,8 +207,9 @@ impl<T> Drop for Sender<T> {
         if self.0.sender_count.subtract(1, Ordering::AcqRel) == 1 {
             // Notify while holding the lock. Otherwise a receiver that has just checked the
             // sender count could miss the notification and sleep forever.
-            let _state = self.0.state.lock();
+            let state = self.0.state.lock();
             self.0.not_empty.notify_all();
+            self.wake_receiver(state);
         }
     }
 }
@@ -271,9 +279,14 @@ impl<T> Receiver<T> {
 
 /// A type-erased receiver, which lets a thread or the simulator wait for input.
 pub trait Inbox {
-    /// Sleeps until the queue has an item, or for `timeout`. The item stays in the queue. Returns
-    /// `false` if the queue is empty and all senders have been dropped.
-    fn wait(&self, timeout: Option<Duration>) -> bool;
+    /// Registers a waker for all future wake-ups, including the one when the last sender is dropped.
+    fn add_waker(&self, waker: Waker);
+
+    /// Returns whether the queue is empty but still has senders. If so, clears the wake-up flag.
+    fn prepare_to_sleep(&self) -> bool;
+
+    /// Returns whether the queue is empty and all senders have been dropped.
+    fn is_closed(&self) -> bool;
 
     /// Returns whether the queue is empty.
     fn is_empty(&self) -> bool;
@@ -281,26 +294,26 @@ pub trait Inbox {
     /// Returns whether a sender has signaled a wakeup since the last call, and clears the flag.
     fn take_wakeup(&self) -> bool;
 
-    /// Returns a flag that each wake-up sets, and that [`Inbox::wait`] clears before it sleeps.
+    /// Returns the flag that each wake-up sets before it calls the wakers.
     fn wakeup_flag(&self) -> Arc<AtomicBool>;
 }
 
 impl<T> Inbox for Receiver<T> {
-    fn wait(&self, timeout: Option<Duration>) -> bool {
-        let has_senders = || self.0.sender_count.load(Ordering::Acquire) > 0;
-        let mut state = self.0.state.lock();
-        if state.items.is_empty() && has_senders() {
-            self.0.wakeup_flag.store(false, Ordering::Relaxed);
-            state.sleeping_receivers += 1;
-            match timeout {
-                // The caller rechecks its queue and deadlines whether or not the wait timed out.
-                Some(timeout) => _ = self.0.not_empty.wait_for(&mut state, timeout),
-                None => self.0.not_empty.wait(&mut state),
-            }
-            state.sleeping_receivers -= 1;
-        }
+    fn add_waker(&self, waker: Waker) {
+        self.0.wakers.write().push(waker);
+    }
 
-        !state.items.is_empty() || has_senders()
+    fn prepare_to_sleep(&self) -> bool {
+        let state = self.0.state.lock();
+        let may_sleep = state.items.is_empty() && self.0.sender_count.load(Ordering::Acquire) > 0;
+        if may_sleep {
+            self.0.wakeup_flag.store(false, Ordering::Relaxed);
+        }
+        may_sleep
+    }
+
+    fn is_closed(&self) -> bool {
+        self.0.sender_count.load(Ordering::Acquire) == 0 && self.is_empty()
     }
 
     fn is_empty(&self) -> bool {

@@ -12,3 +12,4 @@ mod single_member;
 mod stalls;
 mod stepped;
 mod support;
+mod workers;

@@ -157,8 +157,7 @@ impl WorkloadClients {
         }
     }
 
-    /// Makes the next write large. Small writes are handled inline, so they would bypass a
-    /// suspended `apply` or `log` thread.
+    /// Makes the next write large, so that the backlog of a suspended thread has mixed sizes.
     pub(super) fn request_large_write(&self) {
         self.shared.needs_large_write.store(true, Ordering::Relaxed);
     }

@@ -187,8 +187,8 @@ fn initial_cluster_spec(key_dir: &TestDirectory) -> ClusterSpec {
 fn can_use_ptrace(cluster: &ProcessCluster) -> bool {
     let (_, thread) = suspend::list_threads(cluster.nodes[0].pid().expect("the member is running"))
         .into_iter()
-        .find(|(name, _)| name == "apply")
-        .expect("a member has an apply thread");
+        .find(|(name, _)| name == "committer")
+        .expect("a member has a committer thread");
     let Err(error) = ThreadSuspension::start(thread, Duration::ZERO) else { return true };
     report_missing(
         "the right to use ptrace",

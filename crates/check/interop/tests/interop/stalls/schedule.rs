@@ -93,7 +93,7 @@ impl StallSchedule {
         run.join(learner);
         self.inject_random_faults(run);
 
-        run.suspend_thread(voter, "apply", 2 * self.max_suspension);
+        run.suspend_part(voter, "apply", 2 * self.max_suspension);
         // Give the learner time to apply entries that the voter has not applied.
         std::thread::sleep(self.max_suspension / 2);
         run.promote(voter, learner);
@@ -179,9 +179,7 @@ impl StallSchedule {
             run.cluster.nodes[lagging_member].log().matches("saved a snapshot from").count()
         };
         let snapshots_before = count_snapshots(run);
-        run.suspend_thread(lagging_member, "apply", TIMEOUT);
-        // Give the large write that follows each suspension time to reach the applier.
-        std::thread::sleep(Duration::from_secs(1));
+        run.suspend_part(lagging_member, "apply", TIMEOUT);
 
         // A full apply queue would block Raft before the snapshot arrives.
         run.clients.set_writes_paused(true);
@@ -272,10 +270,7 @@ fn check_leases_survive_suspension(run: &mut StallRun, thread: &str) {
                 }),
             )
         });
-    assert!(
-        run.suspend_thread(stalled_member, thread, LONG_SUSPENSION),
-        "a member has a thread {thread}"
-    );
+    run.suspend_part(stalled_member, thread, LONG_SUSPENSION);
     run.wait_for_threads_to_resume();
 
     // A revocation may have waited for the suspended thread, so only a later renewal shows the

@@ -12,8 +12,9 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{CommandProcessor, ConsensusLoop, RaftLock};
 use crate::consensus::command::{Command, LoopControl};
-use crate::threads::part::{self, NextTurn};
+use crate::threads::part::NextTurn;
 use crate::threads::queue::{Receiver, bounded};
+use crate::threads::workers::WorkerPool;
 
 /// Records which commands were processed, and where. It outlives the [`CommandCounter`].
 #[derive(Default)]
@@ -119,12 +120,14 @@ fn run_with_command_counter(
         is_stopping: false,
     }));
 
-    let mut consensus_loop = ConsensusLoop { raft_lock: Arc::clone(&raft_lock), commands };
-    thread::scope(|scope| {
-        scope.spawn(|| catch_panic(|| part::run(&mut consensus_loop, &OsClock::new(), None)));
-        let _stop_guard = StopGuard(&raft_lock);
-        test(&raft_lock, &recorder);
-    });
+    let consensus_loop = Box::new(ConsensusLoop { raft_lock: Arc::clone(&raft_lock), commands });
+    let pool = WorkerPool::new(Arc::new(OsClock::new()));
+    let part = pool.spawn("consensus", "consensus", consensus_loop, None).expect("thread starts");
+
+    let stop_guard = StopGuard(&raft_lock);
+    test(&raft_lock, &recorder);
+    drop(stop_guard);
+    part.join();
     std::mem::take(&mut *recorder.state.lock())
 }
 
