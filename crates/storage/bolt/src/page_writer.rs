@@ -11,10 +11,13 @@ use crate::pager::Pager;
 /// Number of bytes buffered before a write: enough to amortize the system call without using much
 /// memory.
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
-/// Number of separate writes between two syncs. Each separate run of pages is one disk request, and
-/// a WAL sync waits for all requests queued before it. With 350 pages per commit, the p99 of WAL
-/// syncs was 7 ms. With a sync after every 32 writes it is 2.5 ms (ext4 on a virtual disk).
-const WRITES_PER_SYNC: u32 = 32;
+/// Number of disk requests between two syncs, since a WAL sync waits for all requests queued before
+/// it. With 350 scattered pages per commit, the p99 of WAL syncs was 7 ms. With a sync after every
+/// 32 requests it is 2.5 ms (ext4 on a virtual disk).
+const REQUESTS_PER_SYNC: usize = 32;
+/// A run of pages counts as one request for each started multiple of this size. A sync thus covers
+/// about 4 MiB at most, which takes 34 ms at 125 MB/s.
+const REQUEST_BYTES_MAX: usize = 128 << 10;
 /// Step by which a large file grows (bbolt's `DefaultAllocSize`).
 const GROWTH_STEP_BYTES: u64 = 16 << 20;
 /// Limits the growth step to a fraction of the file's length, so that a shrunk file stays small.
@@ -38,8 +41,8 @@ pub(crate) struct PageWriter<'a> {
     /// Adjacent pages that have not been written yet, starting at `first_page`.
     buf: Vec<u8>,
     first_page: u64,
-    /// Number of writes since the last sync. `None` if syncs are disabled.
-    unsynced_writes: Option<u32>,
+    /// Number of disk requests since the last sync. `None` if syncs are disabled.
+    unsynced_requests: Option<usize>,
     /// The checksums of all pages written so far.
     pub(crate) checksums: Vec<PageRunChecksums>,
 }
@@ -59,7 +62,7 @@ impl<'a> PageWriter<'a> {
             is_stopped,
             buf: Vec::new(),
             first_page: 0,
-            unsynced_writes: should_sync.then_some(0),
+            unsynced_requests: should_sync.then_some(0),
             checksums: Vec::new(),
         }
     }
@@ -115,19 +118,20 @@ impl<'a> PageWriter<'a> {
         }
         self.checksums.push(PageRunChecksums { first_page: self.first_page, checksums });
 
+        let request_count = self.buf.len().div_ceil(REQUEST_BYTES_MAX);
         self.buf.clear();
-        self.count_write_and_maybe_sync()
+        self.count_requests_and_maybe_sync(request_count)
     }
 
-    /// Syncs after every [`WRITES_PER_SYNC`] writes.
-    fn count_write_and_maybe_sync(&mut self) -> Result<()> {
-        let Some(unsynced_writes) = &mut self.unsynced_writes else { return Ok(()) };
-        *unsynced_writes += 1;
-        if *unsynced_writes < WRITES_PER_SYNC {
+    /// Syncs after every [`REQUESTS_PER_SYNC`] requests.
+    fn count_requests_and_maybe_sync(&mut self, request_count: usize) -> Result<()> {
+        let Some(unsynced_requests) = &mut self.unsynced_requests else { return Ok(()) };
+        *unsynced_requests += request_count;
+        if *unsynced_requests < REQUESTS_PER_SYNC {
             return Ok(());
         }
 
-        *unsynced_writes = 0;
+        *unsynced_requests = 0;
         self.pager.file.sync().map_err(|source| {
             *self.is_stopped = true;
             self.pager.disk_error("sync", source)

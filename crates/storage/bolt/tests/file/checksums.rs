@@ -17,7 +17,7 @@ use crate::support::{BatchGenerator, DB_PATH, DbModel, options, read_all_rows};
 
 const CHECKSUM_PATH: &str = "/mainstay/pages";
 
-fn checksum_location(disk: &SimDisk) -> ChecksumLocation {
+pub(crate) fn checksum_location(disk: &SimDisk) -> ChecksumLocation {
     ChecksumLocation {
         disk: Arc::new(disk.clone()),
         path: CHECKSUM_PATH.into(),
@@ -38,7 +38,7 @@ fn try_open(disk: &SimDisk, options: BoltOptions) -> Result<Bolt> {
     )
 }
 
-fn open(disk: &SimDisk) -> Bolt {
+pub(crate) fn open(disk: &SimDisk) -> Bolt {
     try_open(disk, options(1024)).unwrap()
 }
 
