@@ -60,7 +60,7 @@ pub const SNAPSHOT_BYTES: u64 = 256 << 20;
 /// Default number of entries retained for slow followers after a snapshot (etcd).
 pub const SNAPSHOT_CATCHUP_ENTRIES_DEFAULT: u64 = 5_000;
 
-/// Maximum number of committed but unapplied entries before proposals are refused (etcd,
+/// Maximum number of committed but unapplied entries before proposals have to wait (etcd,
 /// `maxGapBetweenApplyAndCommitIndex`).
 pub const APPLY_BACKLOG_ENTRIES_MAX: u64 = 5_000;
 /// Maximum number of unconfirmed ReadIndex requests before a leader drops new ones (Mainstay).

@@ -378,7 +378,7 @@ impl RaftNode {
 
     /// Returns whether Raft can accept a local proposal now.
     fn can_propose(&self) -> bool {
-        self.can_accept_forwarded_proposal() && !self.raft.is_backlog_full()
+        self.can_accept_forwarded_proposal() && !self.is_applier_behind()
     }
 
     /// Returns whether Raft can accept a forwarded proposal now. The limit on unapplied entries
@@ -407,15 +407,19 @@ impl RaftNode {
         is_retry_due.then_some(expires_at)
     }
 
-    /// Returns whether so many committed entries are unapplied that etcd would refuse proposals.
+    /// Returns whether the unapplied entries exceed the limit on their size or on their number.
+    ///
+    /// Upstream etcd refuses proposals beyond that number. Here they wait, because the first sync
+    /// after a stall of the disk can commit that many entries even if the applier is fast.
+    fn is_applier_behind(&self) -> bool {
+        self.raft.is_backlog_full() || self.has_too_many_unapplied_entries()
+    }
+
     fn has_too_many_unapplied_entries(&self) -> bool {
         self.raft.commit_index().0.saturating_sub(self.applied.0) > self.config.apply_backlog_max
     }
 
     fn propose(&mut self, id: u64, proposal: Proposal) {
-        if self.has_too_many_unapplied_entries() {
-            return self.refuse_proposal(id, RefuseReason::ApplyBacklog);
-        }
         if !self.must_queue_proposal() {
             return self.propose_now(id, proposal);
         }
@@ -461,7 +465,7 @@ impl RaftNode {
 
     /// Refuses a proposal that timed out in the queue or did not fit into it.
     fn refuse_queued_proposal(&mut self, id: u64) {
-        let is_backlog_full = self.raft.is_backlog_full();
+        let is_backlog_full = self.is_applier_behind();
         self.refuse_proposal(
             id,
             if is_backlog_full { RefuseReason::ApplyBacklog } else { RefuseReason::NoLeader },

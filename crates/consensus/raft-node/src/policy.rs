@@ -23,7 +23,7 @@ pub struct RaftNodeConfig {
     pub catchup_entries: u64,
     /// Maximum bytes of applied entries kept in memory. Older entries are read from the WAL.
     pub catchup_bytes: u64,
-    /// Maximum number of committed but unapplied entries before proposals are refused.
+    /// Maximum number of committed but unapplied entries before proposals have to wait.
     pub apply_backlog_max: u64,
     /// Maximum bytes of local proposals that are queued until Raft can accept them.
     pub proposals_waiting_bytes: u64,

@@ -353,7 +353,6 @@ impl MemberHandle {
             return Err(RequestError::TooLarge);
         }
 
-        self.check_apply_backlog()?;
         match self.shared.admission.try_admit_proposal(data.len(), self.proposal_route()) {
             Some(permit) => self.queue_proposal(id, data, permit).map(NewProposal::Queued),
             None => Ok(NewProposal::Blocked { id, data }),
@@ -606,15 +605,6 @@ impl MemberHandle {
     /// Returns the number of proposals that have failed on this member since startup.
     pub fn proposals_failed(&self) -> u64 {
         self.shared.stats.proposals_failed.get()
-    }
-
-    fn check_apply_backlog(&self) -> Result<(), RequestError> {
-        let status = self.raft_status();
-        let unapplied_entries = status.committed.0.saturating_sub(status.applied.0);
-        if unapplied_entries > mainstay_types::limits::APPLY_BACKLOG_ENTRIES_MAX {
-            return Err(RequestError::TooManyRequests);
-        }
-        Ok(())
     }
 
     /// Queues a command for Raft. It is then processed in one of three ways:

@@ -145,9 +145,12 @@ fn snapshots_are_taken_one_at_a_time_at_configured_interval() {
     assert!(status.first > Index(250) && status.last.0 - status.first.0 >= 5, "{status:?}");
 }
 
-#[test]
-fn proposal_is_refused_when_apply_backlog_exceeds_limit() {
-    let mut member = new_leader(|config| config.apply_backlog_max = 10);
+/// Returns a leader that has received proposal 99 while too many entries were unapplied.
+fn leader_with_full_apply_backlog() -> RaftNode {
+    let mut member = new_leader(|config| {
+        config.apply_backlog_max = 10;
+        config.proposal_timeout_ticks = 1;
+    });
     for id in 0..12 {
         member.feed(RaftInput::Propose { id, data: payload("x") });
     }
@@ -160,6 +163,28 @@ fn proposal_is_refused_when_apply_backlog_exceeds_limit() {
 
     member.feed(RaftInput::Propose { id: 99, data: payload("y") });
     effects.clear();
+    member.flush(&mut effects);
+    assert!(member.has_waiting_proposals(), "{effects:?}");
+    member
+}
+
+#[test]
+fn proposal_waits_until_apply_backlog_is_below_limit() {
+    let mut member = leader_with_full_apply_backlog();
+    let commit_index = member.status().commit;
+    assert_eq!(member.status().last, commit_index);
+
+    member.feed(RaftInput::Applied(commit_index));
+    persist_and_apply(&mut member);
+    assert_eq!(member.status().last, commit_index.next());
+}
+
+#[test]
+fn proposal_is_refused_when_apply_backlog_outlasts_timeout() {
+    let mut member = leader_with_full_apply_backlog();
+    member.feed(RaftInput::Tick);
+
+    let mut effects = Vec::new();
     member.flush(&mut effects);
     let expected = Effect::Refuse { id: 99, reason: RefuseReason::ApplyBacklog };
     assert_eq!(format!("{:?}", effects[0]), format!("{expected:?}"));
