@@ -1,0 +1,99 @@
+//! The table of suites.
+
+use std::time::Duration;
+
+/// A Go test package, and how to run it. Its expected results are in `expected/NAME.txt`.
+///
+/// A *unit* is a test or subtest that runs in its own process. In the patterns that select units,
+/// `*` matches any text.
+pub(crate) struct Suite {
+    pub(crate) name: &'static str,
+    /// The directory of the Go module, relative to the repository.
+    pub(crate) module: &'static str,
+    /// An import path, or a directory of the module such as `./driver`.
+    pub(crate) package: &'static str,
+    /// Go build tags, separated by commas.
+    pub(crate) tags: &'static str,
+    /// Additional arguments of the test binary.
+    pub(crate) flags: &'static [&'static str],
+    /// The argument that makes the test binary print one unit per line. Go lists only top-level
+    /// tests, so a driver whose units are subtests defines its own flag.
+    pub(crate) list_flag: &'static str,
+    /// The number of units that run concurrently.
+    pub(crate) concurrency: usize,
+    /// The time limit of one unit.
+    pub(crate) timeout: Duration,
+    /// Whether a full run provides etcd's previous minor release.
+    pub(crate) needs_previous_release: bool,
+    /// The units that need an idle machine.
+    pub(crate) alone: &'static [&'static str],
+    /// The units that `--quick` selects.
+    pub(crate) quick: &'static [&'static str],
+}
+
+/// The module that pins the etcd release which Mainstay implements.
+pub(crate) const CURRENT_MODULE: &str = "crates/check/interop/go-member/v37";
+/// The module whose test binary is the server of etcd's previous minor release.
+pub(crate) const PREVIOUS_MODULE: &str = "crates/check/interop/go-member/v36";
+
+const DEFAULTS: Suite = Suite {
+    name: "",
+    module: CURRENT_MODULE,
+    package: "",
+    tags: "",
+    flags: &[],
+    list_flag: "-test.list=^Test",
+    concurrency: 1,
+    timeout: Duration::from_mins(10),
+    needs_previous_release: false,
+    alone: &[],
+    quick: &["*"],
+};
+
+pub(crate) const SUITES: &[Suite] = &[
+    Suite {
+        name: "e2e",
+        package: "go.etcd.io/etcd/tests/v3/e2e",
+        concurrency: 4,
+        needs_previous_release: true,
+        alone: &["TestWatchDelayFor*", "TestCtlV3AuthCertCNWithWithConcurrentOperation"],
+        ..DEFAULTS
+    },
+    Suite {
+        name: "common",
+        package: "go.etcd.io/etcd/tests/v3/common",
+        tags: "e2e",
+        concurrency: 4,
+        needs_previous_release: true,
+        ..DEFAULTS
+    },
+    Suite {
+        name: "robustness",
+        package: "./robustness",
+        list_flag: "-list-units",
+        needs_previous_release: true,
+        quick: &[
+            "TestRegression/*",
+            "TestStaleReadsAreDetected",
+            "TestWeakRun*",
+            "TestFault/ClusterOfSize3/MemberReplace",
+            "TestFault/ClusterOfSize3/raftAfterSaveSnap=panic",
+            "TestFault/ClusterOfSize3/raftBeforeLeaderSend=panic",
+        ],
+        ..DEFAULTS
+    },
+    Suite {
+        name: "kubernetes-storage",
+        package: "./kubernetes/storage",
+        list_flag: "-list-units",
+        concurrency: 4,
+        ..DEFAULTS
+    },
+    Suite {
+        name: "kubernetes-apiserver",
+        package: "./kubernetes/apiserver",
+        timeout: Duration::from_mins(20),
+        quick: &[],
+        ..DEFAULTS
+    },
+];
