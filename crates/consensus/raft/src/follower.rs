@@ -1,47 +1,145 @@
-//! Follower: handles appends, heartbeats and snapshots from the leader (Raft paper, 5.3 and 7).
+//! The handling of a leader's appends, heartbeats and snapshots (raft.md 7).
+//!
+//! Each handler checks the requirements of raft.md 7.1 in order, and only then changes the log.
 
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::log::EntryId;
 use crate::membership::Membership;
 use crate::raft::Raft;
-use crate::{Entry, EntryKind, Message, MessageKind, Role, Snapshot, StepError};
+use crate::role_state::CurrentRole;
+use crate::{Entry, Message, MessageKind, Snapshot, StepError};
+
+const TERM_BEYOND_LEADER: &str = "a term beyond the leader's";
 
 impl Raft {
-    pub(crate) fn handle_append(&mut self, message: Message) -> Result<(), StepError> {
-        validate_append_entries(&message)?;
-        self.accept_leader(&message)?;
-        let prev_id = EntryId { term: message.log_term, index: message.index };
-        self.check_for_divergence(prev_id, &message.entries)?;
+    pub(crate) fn on_append(&mut self, append: &Message) -> Result<(), StepError> {
+        check_entry_order(append).map_err(|reason| StepError::Malformed(append.kind, reason))?;
+        self.recognize_leader(append.from)?;
+        self.check_for_divergence(append.position(), &append.entries)?;
 
-        if message.index < self.log.committed_index() {
-            // The append is outdated. Committed entries match every leader's log, so it is safe to
-            // acknowledge everything up to the commit index.
-            self.acknowledge_append(message.from, self.log.committed_index());
-            return Ok(());
+        // A throttled member drops entries silently, because a rejection would cause resending.
+        let is_throttled = self.is_throttled_by_backlog();
+        let has_capacity = append.entries.is_empty() || !is_throttled;
+        if append.index < self.log.committed_index() {
+            self.acknowledge(append.from, self.log.committed_index());
+        } else if has_capacity && self.log.matches(append.position()) {
+            self.accept_append(append)?;
+        } else if !is_throttled {
+            self.reject_append(append);
         }
-        if self.is_throttled_by_backlog()
-            && (!message.entries.is_empty() || !self.log.matches(prev_id))
-        {
-            // Drop the append; heartbeats still advance the commit index. Do not reject it either
-            // until the backlog drains. After a rejection, the leader would resend the entries
-            // after every heartbeat, including the heartbeats sent for reads.
-            return Ok(());
-        }
-        if !self.log.matches(prev_id) {
-            self.reject_append(&message);
-            return Ok(());
-        }
-
-        if let Some(position) = self.log.first_conflict(&message.entries) {
-            self.log.append(&message.entries[position..]);
-        }
-
-        let last_new_index = Index(message.index.0 + message.entries.len() as u64);
-        let is_within_log = self.log.commit_to(message.commit.min(last_new_index));
-        assert!(is_within_log, "the log must contain the appended entries");
-        self.acknowledge_append(message.from, last_new_index);
         Ok(())
+    }
+
+    fn accept_append(&mut self, append: &Message) -> Result<(), StepError> {
+        // Entries that the log has are skipped, so that a delayed append truncates nothing.
+        let known_count =
+            append.entries.iter().take_while(|entry| self.log.matches(position_of(entry))).count();
+        self.log.append(&append.entries[known_count..]);
+
+        // Beyond the append, this log may still differ from the leader's.
+        let shared_index = append.entries.last().map_or(append.index, |entry| entry.index);
+        self.raise_commit(append.commit.min(shared_index))?;
+        self.acknowledge(append.from, shared_index);
+        Ok(())
+    }
+
+    fn reject_append(&mut self, append: &Message) {
+        let hint = self.log.match_bound(append.index.min(self.log.last_index()), append.log_term);
+        self.outbox.send_after_persist(Message {
+            reject: true,
+            index: append.index,
+            reject_hint: hint.index,
+            log_term: hint.term,
+            ..self.origin().address(MessageKind::AppResp, append.from)
+        });
+    }
+
+    pub(crate) fn on_heartbeat(&mut self, heartbeat: Message) -> Result<(), StepError> {
+        self.recognize_leader(heartbeat.from)?;
+        self.check_for_divergence(heartbeat.position(), &[])?;
+
+        // The hint is an index that this member has acknowledged, but that the leader never had.
+        if heartbeat.reject_hint > self.log.last_index() {
+            return Err(self.missing_entry_error(heartbeat.reject_hint));
+        }
+        if heartbeat.reject_hint > Index(0) {
+            return Err(self.conflicting_history_error());
+        }
+
+        self.raise_commit(heartbeat.commit)?;
+        let response = self.origin().address(MessageKind::HeartbeatResp, heartbeat.from);
+        self.outbox.send(Message { context: heartbeat.context, ..response });
+        Ok(())
+    }
+
+    pub(crate) fn on_snapshot(&mut self, message: Message) -> Result<(), StepError> {
+        let malformed = |reason| StepError::Malformed(MessageKind::Snap, reason);
+
+        self.recognize_leader(message.from)?;
+        let snapshot = message.snapshot.ok_or(malformed("no snapshot"))?;
+        if snapshot.term > message.term {
+            return Err(malformed(TERM_BEYOND_LEADER));
+        }
+        let position = EntryId { term: snapshot.term, index: snapshot.index };
+        self.check_for_divergence(position, &[])?;
+
+        if self.can_use_snapshot(&snapshot) {
+            if self.log.matches(position) {
+                // The log stays, because its later entries may have been acknowledged.
+                self.raise_commit(snapshot.index)?;
+            } else {
+                self.membership =
+                    Membership::load(&snapshot.conf_state, snapshot.index).map_err(malformed)?;
+                self.log.restore(*snapshot);
+            }
+        }
+        self.acknowledge(message.from, self.log.committed_index());
+        Ok(())
+    }
+
+    fn can_use_snapshot(&self, snapshot: &Snapshot) -> bool {
+        let conf = &snapshot.conf_state;
+        let lists = [&conf.voters, &conf.voters_outgoing, &conf.learners];
+        snapshot.index > self.log.committed_index()
+            && lists.iter().any(|list| list.contains(&self.config.id))
+    }
+
+    pub(crate) fn acknowledge(&mut self, leader: MemberId, index: Index) {
+        let response = self.origin().address(MessageKind::AppResp, leader);
+        self.outbox.send_after_persist(Message { index, ..response });
+    }
+
+    /// Accepts `sender` as the leader of the current term. A campaigning member becomes a follower.
+    fn recognize_leader(&mut self, sender: MemberId) -> Result<(), StepError> {
+        self.check_for_other_leader(sender)?;
+
+        if let CurrentRole::Follower { leader } = &mut self.role_state.role {
+            *leader = Some(sender);
+            self.role_state.election_timer = 0;
+        } else {
+            self.reset_role_state(CurrentRole::Follower { leader: Some(sender) });
+        }
+        Ok(())
+    }
+
+    /// Checks that no member but `sender` is known to lead the current term.
+    pub(crate) fn check_for_other_leader(&self, sender: MemberId) -> Result<(), StepError> {
+        match self.leader() {
+            Some(leader) if leader != sender => {
+                Err(StepError::TwoLeaders(sender, self.term, leader))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn raise_commit(&mut self, index: Index) -> Result<(), StepError> {
+        let is_within_log = self.log.commit_to(index);
+        if is_within_log { Ok(()) } else { Err(self.missing_entry_error(index)) }
+    }
+
+    fn missing_entry_error(&self, index: Index) -> StepError {
+        StepError::CommitBeyondLog { commit: index, last: self.log.last_index() }
     }
 
     /// Checks that the leader's log, which contains `leader_entry` and `entries`, is consistent
@@ -62,7 +160,7 @@ impl Raft {
         }
 
         let is_conflict = |entry: &Entry| {
-            self.log.contradicts_committed_entries(EntryId { term: entry.term, index: entry.index })
+            self.log.contradicts_committed_entries(position_of(entry))
                 || self.log.has_conflicting_content(entry)
         };
         // Term 0 means that the message does not refer to an entry.
@@ -77,27 +175,11 @@ impl Raft {
     /// Returns the error for a leader whose log contradicts this member's. That is divergence only
     /// if the leader is known to be in the same cluster: a restore can reuse a cluster's ID.
     fn conflicting_history_error(&self) -> StepError {
-        if self.membership.contains(self.leader) {
+        if self.leader().is_some_and(|leader| self.membership.contains(leader)) {
             StepError::Diverged { commit: self.log.committed_index() }
         } else {
             StepError::ForeignLeader
         }
-    }
-
-    /// Whether `message` has a term that this cluster cannot have reached, because this member is
-    /// its only voter. Comparing the logs might not reveal that: two clusters with the same ID both
-    /// count their terms and indexes from the start.
-    pub(crate) fn has_impossible_term(&self, message: &Message) -> bool {
-        if message.term <= self.term || self.membership.contains(message.from) {
-            return false;
-        }
-
-        // No voter can be added without an entry in the log of the only voter.
-        let mut unapplied_entries =
-            self.log.entries_between(self.log.applied_index(), self.log.last_index());
-        self.is_only_voter()
-            && !self.has_lost_promises()
-            && unapplied_entries.all(|entry| entry.kind == EntryKind::Normal)
     }
 
     /// Whether the unapplied entries exceed their limit while the disk or the state machine is
@@ -111,188 +193,24 @@ impl Raft {
             && (log.applied_index() < log.committed_index()
                 || log.durable_index() < log.last_index())
     }
-
-    /// Rejects an append and hints at the highest index where the logs may match. This lets the
-    /// leader skip a whole term per probe.
-    fn reject_append(&mut self, message: &Message) {
-        let max_hint_index = message.index.min(self.log.last_index());
-        let hint = self.log.find_conflict_by_term(max_hint_index, message.log_term);
-        self.send_after_persist(Message {
-            kind: MessageKind::AppResp,
-            to: message.from,
-            index: message.index,
-            reject: true,
-            reject_hint: hint.index,
-            log_term: hint.term,
-            ..Message::default()
-        });
-    }
-
-    fn acknowledge_append(&mut self, to: MemberId, index: Index) {
-        self.send_after_persist(Message {
-            kind: MessageKind::AppResp,
-            to,
-            index,
-            ..Message::default()
-        });
-    }
-
-    pub(crate) fn handle_heartbeat(&mut self, message: Message) -> Result<(), StepError> {
-        self.accept_leader(&message)?;
-
-        // Upstream etcd leaves `log_term`, `index` and `reject_hint` unset, so its heartbeats pass
-        // the checks of these fields.
-        self.check_for_divergence(EntryId { term: message.log_term, index: message.index }, &[])?;
-
-        // The leader names an entry that this member acknowledged, but that the leader never had.
-        // If the log lacks that entry too, the data directory has been replaced since then.
-        let diverged_index = message.reject_hint;
-        let last_index = self.log.last_index();
-        if diverged_index > last_index {
-            return Err(StepError::CommitBeyondLog { commit: diverged_index, last: last_index });
-        }
-        if diverged_index > Index(0) {
-            return Err(self.conflicting_history_error());
-        }
-
-        if !self.log.commit_to(message.commit) {
-            return Err(StepError::CommitBeyondLog { commit: message.commit, last: last_index });
-        }
-
-        self.send(Message {
-            kind: MessageKind::HeartbeatResp,
-            to: message.from,
-            context: message.context,
-            ..Message::default()
-        });
-        Ok(())
-    }
-
-    pub(crate) fn handle_snapshot(&mut self, message: Message) -> Result<(), StepError> {
-        let from = message.from;
-        self.accept_leader(&message)?;
-
-        let malformed_error = |reason| StepError::Malformed(MessageKind::Snap, reason);
-        let snapshot = *message.snapshot.ok_or_else(|| malformed_error("no snapshot"))?;
-        if snapshot.term > self.term {
-            return Err(malformed_error("a term beyond the leader's"));
-        }
-        self.check_for_divergence(EntryId { term: snapshot.term, index: snapshot.index }, &[])?;
-
-        let was_restored = self.restore_snapshot(snapshot).map_err(malformed_error)?;
-        let acked_index =
-            if was_restored { self.log.last_index() } else { self.log.committed_index() };
-        self.acknowledge_append(from, acked_index);
-        Ok(())
-    }
-
-    /// Restores a snapshot. Returns `false` if the log already contains the snapshot's last entry,
-    /// or if this member is not in the snapshot's configuration.
-    fn restore_snapshot(&mut self, snapshot: Snapshot) -> Result<bool, &'static str> {
-        if snapshot.index <= self.log.committed_index() {
-            return Ok(false);
-        }
-
-        let conf = &snapshot.conf_state;
-        let mut member_ids = conf.voters.iter().chain(&conf.learners).chain(&conf.voters_outgoing);
-        if !member_ids.any(|id| *id == self.config.id) {
-            return Ok(false);
-        }
-
-        if self.log.matches(EntryId { term: snapshot.term, index: snapshot.index }) {
-            let is_within_log = self.log.commit_to(snapshot.index);
-            assert!(is_within_log, "the log must contain the snapshot's last entry");
-            return Ok(false);
-        }
-
-        let membership = Membership::load(conf, snapshot.index)?;
-        self.log.restore(snapshot);
-        self.membership = membership;
-        Ok(true)
-    }
-
-    /// Accepts the sender as the leader of this term.
-    fn accept_leader(&mut self, message: &Message) -> Result<(), StepError> {
-        match self.role {
-            Role::Leader => {
-                return Err(StepError::TwoLeaders(message.from, self.term, self.config.id));
-            }
-            Role::PreCandidate | Role::Candidate => {
-                self.become_follower(self.term, message.from);
-            }
-            Role::Follower => {
-                if self.leader != MemberId::NONE && self.leader != message.from {
-                    return Err(StepError::TwoLeaders(message.from, self.term, self.leader));
-                }
-                self.election_elapsed = 0;
-                self.leader = message.from;
-            }
-        }
-        Ok(())
-    }
-
-    /// Queues proposals for the leader, which must be known.
-    pub(crate) fn queue_proposals_for_leader(&mut self, entries: Vec<Entry>) {
-        self.proposals_to_forward.extend(entries);
-        self.forwarding_target = self.leader;
-    }
-
-    /// Sends the queued proposals to the leader, in as few messages as the size limit allows.
-    pub(crate) fn forward_proposals(&mut self) {
-        if self.proposals_to_forward.is_empty() {
-            return;
-        }
-
-        let entries = std::mem::take(&mut self.proposals_to_forward);
-        if self.role == Role::Leader {
-            // Forwarding is best effort, so a rejected proposal is dropped.
-            let _ = self.append_proposals(entries);
-            return;
-        }
-
-        let mut batch = Vec::new();
-        let mut batch_bytes = 0;
-        for entry in entries {
-            let entry_bytes = entry.encoded_len();
-            if !batch.is_empty() && batch_bytes + entry_bytes > self.config.max_size_per_message {
-                self.forward_batch(std::mem::take(&mut batch));
-                batch_bytes = 0;
-            }
-            batch_bytes += entry_bytes;
-            batch.push(entry);
-        }
-        self.forward_batch(batch);
-    }
-
-    fn forward_batch(&mut self, entries: Vec<Entry>) {
-        // If the leader was lost after the proposals were queued, send them to the former leader.
-        // Holding them for the next leader could delay them indefinitely.
-        let leader = self.leader().unwrap_or(self.forwarding_target);
-        self.send(Message { kind: MessageKind::Prop, to: leader, entries, ..Message::default() });
-    }
 }
 
-/// Checks that the entries of an append have consecutive indexes, and that their terms neither
-/// decrease nor exceed the leader's term.
-fn validate_append_entries(message: &Message) -> Result<(), StepError> {
-    let malformed_error = |reason| Err(StepError::Malformed(MessageKind::App, reason));
-    let mut prev_id = EntryId { term: message.log_term, index: message.index };
-    if prev_id.index.0.checked_add(message.entries.len() as u64 + 1).is_none() {
-        return malformed_error("an index out of range");
+/// Checks that the position and the entries of `append` could be part of its sender's log.
+fn check_entry_order(append: &Message) -> Result<(), &'static str> {
+    let mut position = append.position();
+    for entry in &append.entries {
+        if entry.index != position.index.next() {
+            return Err("a gap between entries");
+        }
+        if entry.term < position.term {
+            return Err("a decreasing term");
+        }
+        position = position_of(entry);
     }
 
-    for entry in &message.entries {
-        if entry.index != prev_id.index.next() {
-            return malformed_error("a gap between entries");
-        }
-        if entry.term < prev_id.term {
-            return malformed_error("a decreasing term");
-        }
-        prev_id = EntryId { term: entry.term, index: entry.index };
-    }
+    if position.term > append.term { Err(TERM_BEYOND_LEADER) } else { Ok(()) }
+}
 
-    if prev_id.term > message.term {
-        return malformed_error("a term beyond the leader's");
-    }
-    Ok(())
+fn position_of(entry: &Entry) -> EntryId {
+    EntryId { term: entry.term, index: entry.index }
 }

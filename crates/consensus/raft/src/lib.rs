@@ -7,8 +7,17 @@
 //! [`Raft::take_output`] returns the work that the caller must do next. Messages that must wait
 //! until a write is durable are returned separately, in [`RaftOutput::after_persist`].
 //!
-//! Start reading at `raft.rs` (state and message dispatch) and `output.rs` (the contract with the
-//! caller). The protocol itself is in `election.rs`, `leader.rs` and `follower.rs`.
+//! Start reading at `raft.rs` and `role_state.rs` (the state), `inbound.rs` (message dispatch) and
+//! `output.rs` (the contract with the caller). The protocol is specified in
+//! `docs/formats/raft.md`, which comments cite as `raft.md 5.4`:
+//!
+//! | Sections | Subject | Modules |
+//! | --- | --- | --- |
+//! | 5 | Leader election | `campaign.rs` |
+//! | 6 | Time | `timers.rs` |
+//! | 7 | Following | `follower.rs` |
+//! | 8 | Log replication | `leader.rs`, and `replicator.rs` for a single peer |
+//! | 9 to 11 | Proposals, reads and transfers | `requests.rs`, `leader.rs`, `read_queue.rs` |
 //!
 //! # Terminology
 //!
@@ -55,29 +64,37 @@
 //! assert_eq!(raft.take_output().committed.len(), 2);
 //! ```
 
+mod campaign;
 mod codec;
 mod config;
-mod election;
+mod error;
 mod follower;
+mod inbound;
 mod leader;
 mod log;
 mod membership;
 mod message;
+mod outbox;
 mod output;
 mod raft;
-mod read;
-mod reconfigure;
+mod read_queue;
 mod replica;
+mod replicator;
+mod requests;
+mod role_state;
 mod status;
+mod timers;
 mod types;
 mod window;
 
 pub use codec::ConfChangeDecodeError;
 pub use config::{RaftConfig, RaftStartError};
+pub use error::{ProposeError, StepError};
 pub use log::InitialRaftLog;
 pub use message::{Message, MessageKind};
-pub use output::{LogRead, RaftOutput, SoftState};
-pub use raft::{ProposeError, Raft, StepError};
+pub use outbox::{LogRead, SoftState};
+pub use output::RaftOutput;
+pub use raft::Raft;
 pub use replica::ProgressState;
 pub use status::{PeerStatus, RaftNodeStatus};
 pub use types::{

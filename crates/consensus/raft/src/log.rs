@@ -289,15 +289,6 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Returns the position of the first of `entries` that is missing from the log or has a
-    /// different term there.
-    pub(crate) fn first_conflict(&self, entries: &[Entry]) -> Option<usize> {
-        // Most appends contain only new entries, so the first comparison already ends the search.
-        entries
-            .iter()
-            .position(|entry| !self.matches(EntryId { term: entry.term, index: entry.index }))
-    }
-
     /// Appends a leader's entries and removes those that they replace.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first_entry) = entries.first() else { return };
@@ -327,7 +318,7 @@ impl Log {
 
     /// Returns the last entry at or before `index` whose term is at most `term`. This is the last
     /// entry that the other member's log may share. The returned term is 0 if it is not known.
-    pub(crate) fn find_conflict_by_term(&self, index: Index, term: Term) -> EntryId {
+    pub(crate) fn match_bound(&self, index: Index, term: Term) -> EntryId {
         if index > self.last_index() || index < self.last_evicted.index {
             return EntryId { index, term: Term(0) };
         }

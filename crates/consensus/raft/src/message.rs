@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use mainstay_types::{Index, MemberId, Term};
 
+use crate::log::EntryId;
 use crate::{Entry, Snapshot};
 
 /// The kinds of messages, with the numbers of raftpb.MessageType.
@@ -124,6 +125,11 @@ impl MessageKind {
         matches!(self, AppResp | HeartbeatResp | PreVoteResp | ReadIndexResp | VoteResp)
     }
 
+    /// Whether this kind is a leader message (raft.md 1.4).
+    pub(crate) fn is_leader_message(self) -> bool {
+        matches!(self, MessageKind::App | MessageKind::Heartbeat | MessageKind::Snap)
+    }
+
     /// Whether messages of this kind have no term, because several members may forward them.
     pub(crate) fn is_termless(self) -> bool {
         matches!(self, MessageKind::Prop | MessageKind::ReadIndex)
@@ -158,6 +164,29 @@ pub struct Message {
     /// Opaque bytes that heartbeat responses echo. In `Vote`, `CampaignTransfer` indicates that the
     /// leader requested the election.
     pub context: Bytes,
+}
+
+impl Message {
+    /// Returns the position in the log that this message refers to (raft.md 1.2).
+    pub(crate) fn position(&self) -> EntryId {
+        EntryId { term: self.log_term, index: self.index }
+    }
+}
+
+/// The member that produces a message, and its term at that time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    pub(crate) id: MemberId,
+    pub(crate) term: Term,
+}
+
+impl Origin {
+    /// Returns a message with the default fields of raft.md 2.1.
+    pub(crate) fn address(self, kind: MessageKind, to: MemberId) -> Message {
+        assert!(to != self.id, "a member must not send messages to itself");
+        let term = if kind.is_termless() { Term(0) } else { self.term };
+        Message { kind, to, from: self.id, term, ..Message::default() }
+    }
 }
 
 /// The context of votes in an election that the leader requested (raft.go, `campaignTransfer`).

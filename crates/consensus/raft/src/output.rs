@@ -1,34 +1,14 @@
 //! The writes, messages and entries that the caller of [`Raft`] must process, and the ordering
 //! constraints between them.
 
-use std::collections::VecDeque;
+use mainstay_types::{Index, MemberId};
 
-use mainstay_types::{Index, MemberId, Term};
-
+use crate::outbox::PendingVote;
 use crate::raft::Raft;
-use crate::{Entry, HardState, Message, ReadState, Role, Snapshot, WriteId};
-
-/// The leader and role as this member sees them. This state is not persisted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SoftState {
-    /// The leader, if one is known.
-    pub leader: Option<MemberId>,
-    /// The current term, with or without a leader.
-    pub term: Term,
-    /// The role of this member.
-    pub role: Role,
-}
-
-/// A request to read entries that a follower needs but that are no longer in memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogRead {
-    /// The follower that needs the entries.
-    pub to: MemberId,
-    /// The first index to read. Storage returns about as many entries as fit into one message.
-    pub from: Index,
-    /// The index and term of the last entry that may be returned, which is already applied.
-    pub last: (Index, Term),
-}
+use crate::role_state::LeaderState;
+use crate::{
+    Entry, HardState, LogRead, Message, MessageKind, ReadState, Snapshot, SoftState, WriteId,
+};
 
 /// The work that [`Raft`] has produced since the last output.
 ///
@@ -77,33 +57,6 @@ impl RaftOutput {
     }
 }
 
-/// A term and vote that were passed to storage but are not durable yet.
-#[derive(Clone, Copy, Debug)]
-struct PendingVote {
-    write_id: WriteId,
-    term: Term,
-    vote: MemberId,
-}
-
-/// Pending output, and the last state that was reported.
-#[derive(Debug, Default)]
-pub(crate) struct Outbox {
-    pub(crate) messages: Vec<Message>,
-    pub(crate) after_persist: Vec<Message>,
-    pub(crate) read_states: Vec<ReadState>,
-    pub(crate) snapshot_requests: Vec<MemberId>,
-    pub(crate) log_read_requests: Vec<LogRead>,
-    pub(crate) last_hard_state: HardState,
-    last_soft_state: Option<SoftState>,
-    last_write_id: WriteId,
-    pending_votes: VecDeque<PendingVote>,
-    /// The newest term and vote known to be durable.
-    pub(crate) durable_vote: (Term, MemberId),
-    /// Whether a tick has passed since the last write. A new commit index is then written even if
-    /// there is nothing else to store.
-    pub(crate) is_commit_write_due: bool,
-}
-
 impl Raft {
     /// Removes and returns all pending work.
     pub fn take_output(&mut self) -> RaftOutput {
@@ -124,7 +77,10 @@ impl Raft {
         let needs_write = must_sync || needs_commit_write;
 
         let committed_entries = self.log.take_committed();
-        self.reduce_uncommitted_bytes(&committed_entries);
+        if let Some(mut leader) = self.as_leader() {
+            leader.release_uncommitted_bytes(&committed_entries);
+        }
+
         let mut output = RaftOutput {
             hard_state: (needs_write && hard_state != last_hard_state).then_some(hard_state),
             must_sync,
@@ -181,6 +137,31 @@ impl Raft {
             || self.outbox.last_soft_state != Some(self.soft_state())
     }
 
+    /// Sends the proposals, appends and heartbeats that were deferred for batching (raft.md 2.2).
+    fn send_deferred_messages(&mut self) {
+        self.forward_proposals();
+        if let Some(mut leader) = self.as_leader() {
+            leader.send_due_rounds();
+        }
+    }
+
+    fn has_deferred_messages(&self) -> bool {
+        !self.proposals_to_forward.is_empty()
+            || self.role_state.leader_state().is_some_and(LeaderState::is_round_due)
+    }
+
+    /// Adds the index and term of this leader's first entry to its heartbeats, in fields that
+    /// upstream etcd ignores. A follower that has committed a different entry at that index then
+    /// detects the conflict before a snapshot overwrites its data, even if both logs are compacted.
+    pub fn add_term_start_to_heartbeats(&self, messages: &mut [Message]) {
+        for message in messages {
+            if message.kind == MessageKind::Heartbeat && message.term == self.term {
+                message.index = self.term_start;
+                message.log_term = self.term;
+            }
+        }
+    }
+
     /// Reports that all writes of the outputs up to `write_id` are durable.
     ///
     /// # Panics
@@ -191,12 +172,8 @@ impl Raft {
             "storage reported a write that was never issued"
         );
 
-        // A configuration change can be announced to the followers once its commit is durable.
         let old_commit = self.log.effective_commit();
         self.log.record_persisted(write_id);
-        if self.role == Role::Leader && self.log.effective_commit() > old_commit {
-            self.is_append_due = true;
-        }
 
         while let Some(&pending_vote) = self.outbox.pending_votes.front() {
             if pending_vote.write_id > write_id {
@@ -206,10 +183,9 @@ impl Raft {
             self.outbox.pending_votes.pop_front();
         }
 
-        match self.role {
-            Role::Leader => self.acknowledge_own_durable_entries(),
-            Role::Candidate => self.count_own_vote_if_durable(),
-            Role::Follower | Role::PreCandidate => {}
+        match self.as_leader() {
+            Some(mut leader) => leader.on_persisted(old_commit),
+            None => self.count_own_vote(),
         }
     }
 
@@ -231,7 +207,9 @@ impl Raft {
     /// Panics if no output has returned the entry at `index` as committed.
     pub fn report_applied(&mut self, index: Index) {
         self.log.applied_to(index);
-        self.maybe_auto_leave_joint();
+        if let Some(mut leader) = self.as_leader() {
+            leader.leave_joint_if_due();
+        }
     }
 
     /// Compacts the log up to `index`. Followers that still need these entries get a snapshot.
@@ -253,5 +231,56 @@ impl Raft {
     /// them are served from storage.
     pub fn evict_to_bytes(&mut self, max_bytes: u64) {
         self.log.evict_to_bytes(max_bytes);
+    }
+}
+
+/// The results of work that a leader's outputs have requested (raft.md 8.4).
+impl Raft {
+    /// Sends the entries that storage has returned for `read`, which must come from
+    /// [`crate::RaftOutput::log_read_requests`]. If `entries` is empty, the follower gets a
+    /// snapshot instead.
+    pub fn send_entries_from_storage(&mut self, read: LogRead, entries: Vec<Entry>) {
+        if let Some(mut leader) = self.as_leader() {
+            leader.on_storage_read(read, entries);
+        }
+    }
+
+    /// Sends the snapshot that `to` needs ([`crate::RaftOutput::snapshot_requests`]). The caller
+    /// reports the outcome with [`Raft::report_snapshot`].
+    ///
+    /// Returns `false` if `to` no longer needs the snapshot, or if the log has been compacted past
+    /// it. In the second case Raft requests a newer one.
+    ///
+    /// # Panics
+    /// Panics if the snapshot covers entries that no output has returned as committed.
+    pub fn send_snapshot(&mut self, to: MemberId, snapshot: Snapshot) -> bool {
+        assert!(
+            snapshot.index <= self.log.handed_out_index(),
+            "a snapshot must cover only applied entries"
+        );
+
+        let Some(mut leader) = self.as_leader() else { return false };
+        let Some(mut replicator) = leader.replicator(to) else { return false };
+        replicator.try_send_snapshot(snapshot)
+    }
+
+    /// Reports the outcome of a snapshot transfer to `to`. `was_delivered` is `false` if the
+    /// snapshot could not be created or sent.
+    pub fn report_snapshot(&mut self, to: MemberId, was_delivered: bool) {
+        if let Some(leader) = self.as_leader()
+            && let Some(replica) = leader.membership.replica_mut(to)
+        {
+            replica.on_snapshot_finished(was_delivered);
+        }
+    }
+
+    /// Reports that a message to `to` was lost. Messages that followed it are probably useless, so
+    /// probing starts again.
+    pub fn report_unreachable(&mut self, to: MemberId) {
+        if let Some(leader) = self.as_leader()
+            && let Some(replica) = leader.membership.replica_mut(to)
+        {
+            replica.on_unreachable();
+        }
     }
 }

@@ -32,7 +32,7 @@ impl fmt::Display for ProgressState {
     }
 }
 
-/// The leader's record of the replication to one member, which may be the leader itself.
+/// The progress of the replication to one member, which may be the leader itself.
 #[derive(Clone, Debug)]
 pub(crate) struct Replica {
     mode: ProgressState,
@@ -60,7 +60,8 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Creates a record whose first probe asks whether the member has the entry at `prev_index`.
+    /// Creates the progress of a member whose first probe asks whether the member has the entry at
+    /// `prev_index`.
     pub(crate) fn new(match_index: Index, prev_index: Index) -> Replica {
         Replica {
             mode: ProgressState::Probe,
@@ -77,7 +78,7 @@ impl Replica {
         }
     }
 
-    /// Creates the record of a new member, whose first probe carries the entry at `last_index`. It
+    /// Creates the progress of a new member, whose first probe carries the entry at `last_index`. It
     /// counts as active, because the next quorum check may come before it can respond.
     pub(crate) fn for_newcomer(last_index: Index) -> Replica {
         Replica { is_active: true, ..Replica::new(Index(0), index_before(last_index)) }
@@ -127,7 +128,7 @@ impl Replica {
         self.mode == ProgressState::Snapshot && self.snapshot_index == Index(0)
     }
 
-    /// Prepares the own record of a new leader, which has nothing to probe.
+    /// Prepares the own progress of a new leader, which has nothing to probe.
     pub(crate) fn on_elected(&mut self) {
         self.resume_replication();
         self.is_active = true;

@@ -4,7 +4,8 @@ use mainstay_types::{Index, MemberId, Term};
 
 use crate::raft::Raft;
 use crate::replica::Replica;
-use crate::{ConfChangeKind, ConfChangeV2, ProgressState, Role};
+use crate::role_state::{CampaignPhase, CurrentRole};
+use crate::{ConfChangeKind, ConfChangeV2, ConfState, ProgressState, Role, SoftState};
 
 /// The status of a member. Cheap to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,26 +62,29 @@ pub struct PeerStatus {
 impl Raft {
     /// Returns the status of this member.
     pub fn status(&self) -> RaftNodeStatus {
-        let to_optional_id = |id| (id != MemberId::NONE).then_some(id);
         RaftNodeStatus {
             id: self.config.id,
             term: self.term,
             vote: self.vote,
-            leader: to_optional_id(self.leader),
-            role: self.role,
+            leader: self.leader(),
+            role: self.role(),
             commit: self.log.committed_index(),
             applied: self.log.applied_index(),
             first: self.log.first_index(),
             last: self.log.last_index(),
             durable: self.log.durable_index(),
-            transferee: to_optional_id(self.transferee),
+            transferee: self.role_state.transferee(),
             is_learner: self.membership.is_learner(self.config.id),
         }
     }
 
     /// Returns the leader, if one is known.
     pub fn leader(&self) -> Option<MemberId> {
-        (self.leader != MemberId::NONE).then_some(self.leader)
+        match self.role_state.role {
+            CurrentRole::Follower { leader } => leader,
+            CurrentRole::Candidate(_) => None,
+            CurrentRole::Leader(_) => Some(self.config.id),
+        }
     }
 
     /// Returns the highest index that this member knows to be committed.
@@ -90,12 +94,28 @@ impl Raft {
 
     /// Returns the role of this member.
     pub fn role(&self) -> Role {
-        self.role
+        match &self.role_state.role {
+            CurrentRole::Follower { .. } => Role::Follower,
+            CurrentRole::Candidate(tally) if tally.phase == CampaignPhase::PreVote => {
+                Role::PreCandidate
+            }
+            CurrentRole::Candidate(_) => Role::Candidate,
+            CurrentRole::Leader(_) => Role::Leader,
+        }
+    }
+
+    pub(crate) fn soft_state(&self) -> SoftState {
+        SoftState { leader: self.leader(), term: self.term, role: self.role() }
+    }
+
+    /// Returns the applied configuration.
+    pub fn conf_state(&self) -> ConfState {
+        self.membership.to_conf_state()
     }
 
     /// Returns the progress of all members, including this one. Empty unless this is the leader.
     pub fn peers(&self) -> Vec<PeerStatus> {
-        if self.role != Role::Leader {
+        if self.role() != Role::Leader {
             return Vec::new();
         }
         let to_peer_status = |(id, replica): (MemberId, &Replica)| PeerStatus {
@@ -114,7 +134,7 @@ impl Raft {
 
     /// Whether this member is transferring its leadership. Proposals are rejected meanwhile.
     pub fn is_transferring(&self) -> bool {
-        self.role == Role::Leader && self.transferee != MemberId::NONE
+        self.role_state.transferee().is_some()
     }
 
     /// Returns the commit index that is announced to followers. It does not advance to a
@@ -126,7 +146,7 @@ impl Raft {
     /// Returns the oldest index that storage must retain for lagging followers. Returns `None` if
     /// this member is not the leader, or if no follower needs entries from storage.
     pub fn oldest_entry_for_followers(&self) -> Option<Index> {
-        if self.role != Role::Leader {
+        if self.role() != Role::Leader {
             return None;
         }
 
@@ -181,7 +201,7 @@ impl Raft {
 
     /// Returns the current randomized election timeout, in ticks.
     pub fn election_timeout(&self) -> u32 {
-        self.election_timeout
+        self.role_state.election_timeout
     }
 
     /// Returns the term of the entry at `index`, if it is in memory or the last compacted one.

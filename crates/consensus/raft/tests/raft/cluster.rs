@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use mainstay_raft::{
     ConfChangeV2, ConfState, Entry, EntryKind, HardState, InitialRaftLog, Message, Raft,
-    RaftConfig, ReadState, Snapshot, WriteId,
+    RaftConfig, ReadState, Snapshot, StepError, WriteId,
 };
 use mainstay_types::{Index, MemberId, Term};
 
@@ -237,5 +237,55 @@ impl Cluster {
 
     pub(crate) fn node(&mut self, id: MemberId) -> &mut Node {
         self.nodes.get_mut(&id).expect("the node exists")
+    }
+
+    pub(crate) fn raft(&mut self, id: u64) -> &mut Raft {
+        &mut self.node(MemberId(id)).raft
+    }
+
+    /// Lets node `id` campaign until it leads.
+    pub(crate) fn with_leader(mut self, id: u64) -> Cluster {
+        self.raft(id).campaign();
+        self.settle();
+        assert_eq!(self.raft(id).leader(), Some(MemberId(id)));
+        self
+    }
+
+    /// Runs until nothing is pending.
+    pub(crate) fn settle(&mut self) {
+        self.settle_without(&[]);
+    }
+
+    /// Runs until nothing is pending, and loses all messages to the nodes `ids`.
+    pub(crate) fn settle_without(&mut self, ids: &[u64]) {
+        self.settle_losing(|message| ids.contains(&message.to.0));
+    }
+
+    /// Runs until nothing is pending. Requested snapshots are sent, but never reported.
+    pub(crate) fn settle_losing(&mut self, is_lost: impl Fn(&Message) -> bool) {
+        for _ in 0..1000 {
+            for node in self.nodes.values_mut() {
+                node.process_output(&mut self.network);
+                while node.persist_next_write(&mut self.network) {}
+                for peer in std::mem::take(&mut node.snapshot_requests) {
+                    node.raft.send_snapshot(peer, node.snapshot());
+                }
+            }
+
+            for message in std::mem::take(&mut self.network) {
+                if !is_lost(&message) {
+                    let result = self.node(message.to).raft.step(message);
+                    // A removed member may still respond.
+                    assert!(
+                        matches!(result, Ok(()) | Err(StepError::UnknownPeer(_))),
+                        "{result:?}"
+                    );
+                }
+            }
+            if self.nodes.values().all(|node| !node.raft.has_output()) {
+                return;
+            }
+        }
+        panic!("the cluster does not settle");
     }
 }

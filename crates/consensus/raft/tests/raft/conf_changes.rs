@@ -1,5 +1,7 @@
 //! Tests of configuration changes: invariants, and the round trip through a snapshot.
 
+use mainstay_raft::ConfChangeKind::{AddLearnerNode, AddNode, RemoveNode, UpdateNode};
+use mainstay_raft::ConfChangeTransition::{Auto, JointExplicit, JointImplicit};
 use mainstay_raft::{
     ConfChangeKind, ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState, HardState,
     InitialRaftLog, Raft, RaftConfig, RaftStartError,
@@ -11,7 +13,7 @@ fn start(state: ConfState) -> Result<Raft, RaftStartError> {
     Raft::new(RaftConfig::new(MemberId(1)), HardState::default(), state, InitialRaftLog::default())
 }
 
-fn member_ids(ids: &[u64]) -> Vec<MemberId> {
+pub(crate) fn member_ids(ids: &[u64]) -> Vec<MemberId> {
     ids.iter().copied().map(MemberId).collect()
 }
 
@@ -21,19 +23,11 @@ fn start_with_three_voters() -> Raft {
 }
 
 fn any_conf_change() -> impl Strategy<Value = ConfChangeV2> {
-    let kind = prop_oneof![
-        Just(ConfChangeKind::AddNode),
-        Just(ConfChangeKind::RemoveNode),
-        Just(ConfChangeKind::AddLearnerNode),
-        Just(ConfChangeKind::UpdateNode),
-    ];
+    let kind =
+        prop_oneof![Just(AddNode), Just(RemoveNode), Just(AddLearnerNode), Just(UpdateNode),];
     let single_change =
         (kind, 0u64..6).prop_map(|(kind, node)| ConfChangeSingle { kind, node: MemberId(node) });
-    let transition = prop_oneof![
-        Just(ConfChangeTransition::Auto),
-        Just(ConfChangeTransition::JointImplicit),
-        Just(ConfChangeTransition::JointExplicit),
-    ];
+    let transition = prop_oneof![Just(Auto), Just(JointImplicit), Just(JointExplicit),];
 
     (transition, prop::collection::vec(single_change, 0..4)).prop_map(|(transition, changes)| {
         ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }
@@ -97,119 +91,87 @@ fn start_rejects_inconsistent_conf_state() {
 fn conf_change_cannot_remove_last_voter() {
     let state = ConfState { voters: member_ids(&[1]), ..ConfState::default() };
     let mut raft = start(state).expect("the configuration is valid");
-    let changes = vec![ConfChangeSingle { kind: ConfChangeKind::RemoveNode, node: MemberId(1) }];
+    let changes = vec![ConfChangeSingle { kind: RemoveNode, node: MemberId(1) }];
     let removal = ConfChangeV2 { changes, ..ConfChangeV2::default() };
 
     assert!(raft.apply_conf_change(removal).is_err());
 }
 
-/// Parses an operation and a member id: `v2` adds voter 2, `l2` adds it as a learner, `r2` removes
-/// it and `u2` updates it.
-fn parse_single_change(token: &str) -> ConfChangeSingle {
-    let (operation, node) = token.split_at(1);
-    let kind = match operation {
-        "v" => ConfChangeKind::AddNode,
-        "l" => ConfChangeKind::AddLearnerNode,
-        "r" => ConfChangeKind::RemoveNode,
-        "u" => ConfChangeKind::UpdateNode,
-        _ => panic!("unknown operation {operation}"),
-    };
-    ConfChangeSingle { kind, node: MemberId(node.parse().expect("the ID is a number")) }
-}
-
-/// Parses a change such as `v2`, `joint:v2 r1`, `explicit:l3` or `leave`.
-fn parse_change(step: &str) -> ConfChangeV2 {
-    let (transition, tokens) = match step.split_once(':') {
-        Some(("joint", tokens)) => (ConfChangeTransition::JointImplicit, tokens),
-        Some(("explicit", tokens)) => (ConfChangeTransition::JointExplicit, tokens),
-        _ => (ConfChangeTransition::Auto, step),
-    };
-    let changes = tokens
-        .split_whitespace()
-        .filter(|token| *token != "leave")
-        .map(parse_single_change)
-        .collect();
+pub(crate) fn build_change(
+    transition: ConfChangeTransition,
+    steps: &[(ConfChangeKind, u64)],
+) -> ConfChangeV2 {
+    let changes =
+        steps.iter().map(|&(kind, id)| ConfChangeSingle { kind, node: MemberId(id) }).collect();
     ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }
 }
 
-/// Applies the comma-separated changes in `steps` and formats the resulting configuration. If any
-/// change was rejected, `!` is appended.
-fn apply_changes_and_format(initial_voters: &[u64], steps: &str) -> String {
-    let state = ConfState { voters: member_ids(initial_voters), ..ConfState::default() };
-    let mut raft = start(state).expect("the configuration is valid");
-
-    let mut rejection_suffix = "";
-    for step in steps.split(',').map(str::trim) {
-        if raft.apply_conf_change(parse_change(step)).is_err() {
-            rejection_suffix = " !";
+/// Models the configuration after `change`, once any joint configuration has been left.
+fn predict_final_state(mut state: ConfState, change: &ConfChangeV2) -> ConfState {
+    for step in &change.changes {
+        if step.node == MemberId::NONE || step.kind == UpdateNode {
+            continue;
+        }
+        for (list, kind) in [(&mut state.voters, AddNode), (&mut state.learners, AddLearnerNode)] {
+            list.retain(|id| *id != step.node);
+            if step.kind == kind {
+                list.push(step.node);
+                list.sort_unstable();
+            }
         }
     }
-
-    let format_ids =
-        |ids: &[MemberId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-    let conf = raft.conf_state();
-    let mut text = format_ids(&conf.voters);
-    for (ids, name) in [
-        (&conf.voters_outgoing, "from"),
-        (&conf.learners, "learners"),
-        (&conf.learners_next, "next"),
-    ] {
-        if !ids.is_empty() {
-            text.push_str(&format!(" {name} {}", format_ids(ids)));
-        }
-    }
-    format!("{text}{}{rejection_suffix}", if conf.auto_leave { " auto" } else { "" })
+    state
 }
 
-/// The cases and expected results come from the `confchange` package of etcd's Raft library.
+fn check_against_model(old_state: &ConfState, change: &ConfChangeV2) {
+    let final_state = predict_final_state(old_state.clone(), change);
+    let mut raft = start(old_state.clone()).expect("the configuration is valid");
+    let mut result = raft.apply_conf_change(change.clone());
+    if final_state.voters.is_empty() {
+        assert_eq!(result, Err("no voter would be left"), "{change:?}");
+        assert_eq!(&raft.conf_state(), old_state);
+        return;
+    }
+
+    if change.transition != Auto || change.changes.len() > 1 {
+        // The demotion of an outgoing voter is deferred.
+        let (learners_next, learners) =
+            final_state.learners.iter().partition(|id| old_state.voters.contains(id));
+        let joint_state = ConfState {
+            voters: final_state.voters.clone(),
+            voters_outgoing: old_state.voters.clone(),
+            learners,
+            learners_next,
+            auto_leave: change.transition != JointExplicit,
+        };
+        assert_eq!(result, Ok(joint_state), "{change:?}");
+
+        for transition in [Auto, JointImplicit, JointExplicit] {
+            assert!(raft.apply_conf_change(build_change(transition, &[(AddNode, 9)])).is_err());
+        }
+        result = raft.apply_conf_change(ConfChangeV2::default());
+    }
+
+    assert_eq!(result, Ok(final_state), "{change:?}");
+    assert!(raft.apply_conf_change(ConfChangeV2::default()).is_err());
+}
+
+/// The first step can produce every standing, on which the second one then acts.
 #[test]
-fn conf_change_sequences_match_upstream_results() {
-    for (initial_voters, steps, expected) in [
-        // Simple changes affect one member at a time.
-        (&[1][..], "v2", "1 2"),
-        (&[1], "l2", "1 learners 2"),
-        (&[1], "l2, v2", "1 2"),
-        (&[1, 2], "l2", "1 learners 2"),
-        (&[1, 2], "r2", "1"),
-        (&[1], "l2, r2", "1"),
-        // Changes that name an unknown member, or a member's current role, have no effect.
-        (&[1, 2], "v1", "1 2"),
-        (&[1], "l2, l2", "1 learners 2"),
-        (&[1], "r9", "1"),
-        (&[1], "u1, u9", "1"),
-        (&[1], "v0, l0, r0", "1"),
-        // The last voter cannot be removed or demoted.
-        (&[1], "r1", "1 !"),
-        (&[1], "l1", "1 !"),
-        (&[1], "joint:r1", "1 !"),
-        // Adding two voters enters a joint configuration, even if none was requested.
-        (&[1], "v2 v3", "1 2 3 from 1 auto"),
-        (&[1], "joint:v2", "1 2 from 1 auto"),
-        (&[1], "explicit:v2", "1 2 from 1"),
-        (&[1], "v2 v3, leave", "1 2 3"),
-        // Leaving is the only valid change in a joint configuration, and is invalid elsewhere.
-        (&[1], "explicit:v2, joint:v3", "1 2 from 1 !"),
-        (&[1], "explicit:v2, v3", "1 2 from 1 !"),
-        (&[1], "leave", "1 !"),
-        (&[1], "v2 v3, leave, leave", "1 2 3 !"),
-        // An outgoing voter becomes a learner when the joint configuration is left.
-        (&[1], "explicit:v2 l1", "2 from 1 next 1"),
-        (&[1], "explicit:v2 l1, leave", "2 learners 1"),
-        // If one change names a member several times, the last role counts.
-        (
-            &[1],
-            "joint:r1 r2 r9 v2 v3 v4 v2 v3 v4 l2 l2 r4 r4 l1 l1",
-            "3 from 1 learners 2 next 1 auto",
-        ),
-        (&[1], "joint:r1 r2 r9 v2 v3 v4 v2 v3 v4 l2 l2 r4 r4 l1 l1, leave", "3 learners 1 2"),
-        (&[1, 2, 3], "joint:l2 r3 v2, leave", "1 2"),
-        // One joint change can combine a demotion, a removal and an addition.
-        (&[1, 2, 3], "explicit:l2 r3 v4, leave", "1 4 learners 2"),
-    ] {
-        assert_eq!(
-            apply_changes_and_format(initial_voters, steps),
-            expected,
-            "{initial_voters:?} {steps}"
-        );
+fn every_conf_change_of_one_or_two_steps_matches_model() {
+    let steps: Vec<_> = (0..=4)
+        .flat_map(|id| [AddNode, AddLearnerNode, RemoveNode, UpdateNode].map(|kind| (kind, id)))
+        .collect();
+
+    for voters in [member_ids(&[1]), member_ids(&[1, 2])] {
+        let state = ConfState { voters, learners: member_ids(&[3]), ..ConfState::default() };
+        for transition in [Auto, JointImplicit, JointExplicit] {
+            for &first in &steps {
+                check_against_model(&state, &build_change(transition, &[first]));
+                for &second in &steps {
+                    check_against_model(&state, &build_change(transition, &[first, second]));
+                }
+            }
+        }
     }
 }

@@ -1,9 +1,6 @@
 //! Runs `tests/scripts/*.txt`: each block of commands is followed by `----` and the expected
 //! output. `UPDATE=1` rewrites the expected output; review the diff.
 //!
-//! The scripts cover the cases of etcd's own data-driven tests, except for two features that do not
-//! exist here: lease-based reads, and configuration changes without validation.
-//!
 //! # Commands
 //!
 //! ```text
