@@ -78,8 +78,8 @@ impl Replica {
         }
     }
 
-    /// Creates the progress of a new member, whose first probe carries the entry at `last_index`. It
-    /// counts as active, because the next quorum check may come before it can respond.
+    /// Creates the progress of a new member, whose first probe carries the entry at `last_index`.
+    /// It counts as active, because the next quorum check may come before it can respond.
     pub(crate) fn for_newcomer(last_index: Index) -> Replica {
         Replica { is_active: true, ..Replica::new(Index(0), index_before(last_index)) }
     }
@@ -128,7 +128,7 @@ impl Replica {
         self.mode == ProgressState::Snapshot && self.snapshot_index == Index(0)
     }
 
-    /// Prepares the own progress of a new leader, which has nothing to probe.
+    /// Prepares a new leader's own progress, for which there is nothing to probe.
     pub(crate) fn on_elected(&mut self) {
         self.resume_replication();
         self.is_active = true;
