@@ -6,6 +6,9 @@
 //! [`fail_delay!`] is for tasks that must not block their thread. Without the `on` feature, the
 //! macros generate no code. With it, a failpoint costs one atomic load while none is enabled.
 //!
+//! A dev-dependency of `mainstay-etcd` enables the feature in every build of the workspace's tests.
+//! Only the `etcd` binary calls [`init_from_env`], so no failpoint triggers in other programs.
+//!
 //! A *term* is gofail's word for an expression that says what a failpoint does. It is unrelated to
 //! Raft terms.
 //!
@@ -22,13 +25,23 @@
 #[cfg(feature = "on")]
 mod points;
 #[cfg(feature = "on")]
+mod server;
+#[cfg(feature = "on")]
 mod terms;
 
 #[cfg(feature = "on")]
-pub use points::{
-    FailPointError, NAMES, clear, delay, hit, list, set, set_many, suppress_panics, terms,
-    trigger_count,
-};
+pub use points::{NAMES, delay, hit};
+#[cfg(feature = "on")]
+pub use server::init_from_env;
+
+/// Lets a test control the failpoints of this process. Does nothing without the `on` feature.
+///
+/// # Errors
+/// Never fails without the `on` feature.
+#[cfg(not(feature = "on"))]
+pub fn init_from_env() -> std::io::Result<()> {
+    Ok(())
+}
 
 /// Marks a place where a test can crash or delay the member.
 #[cfg(feature = "on")]

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::terms::{Action, TermChain};
 
-/// The names of all failpoints, as in etcd 3.7.
-pub const NAMES: [&str; 39] = [
+/// The names of all failpoints, as in etcd 3.7. Those that etcd lacks start with `mainstay`.
+pub const NAMES: [&str; 43] = [
     "afterCommit",
     "afterStartDBTxn",
     "afterWritebackBuf",
@@ -48,11 +48,15 @@ pub const NAMES: [&str; 39] = [
     "walBeforeSync",
     "beforePublishing",
     "raftBeforeWALSaveSnaphot",
+    "snapDBDirSyncError",
+    "snapDBRenameBeforeDirSync",
+    "mainstayDropRaftMessages",
+    "mainstaySkipReadIndex",
 ];
 
 /// An error from setting or querying a failpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FailPointError {
+pub(crate) enum FailPointError {
     /// No failpoint has this name.
     Unknown(String),
     /// The failpoint is disabled.
@@ -148,6 +152,11 @@ fn evaluate_failpoint(name: &'static str) -> Option<Action> {
         let point = points.get_mut(name)?;
         let action = point.chain.next_action(next_random())?;
         point.trigger_count += 1;
+        if point.trigger_count == 1 {
+            // Shows a test that its fault happened. A single write keeps other output off the line.
+            let line = format!("failpoint triggered: {name}\n");
+            eprint!("{line}");
+        }
         action
     };
     if action == Action::Panic { exit_with_panic(name) } else { Some(action) }
@@ -162,7 +171,7 @@ fn exit_with_panic(name: &str) -> ! {
 
 /// Prevents failpoints from exiting the process until the returned guard is dropped, so that a
 /// response can still be sent.
-pub fn suppress_panics() -> MutexGuard<'static, ()> {
+pub(crate) fn suppress_panics() -> MutexGuard<'static, ()> {
     PANIC_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -170,7 +179,7 @@ pub fn suppress_panics() -> MutexGuard<'static, ()> {
 ///
 /// # Errors
 /// Fails if the failpoint does not exist or the terms are invalid.
-pub fn set(name: &str, terms: &str) -> Result<(), FailPointError> {
+pub(crate) fn set(name: &str, terms: &str) -> Result<(), FailPointError> {
     let name = resolve_failpoint_name(name)?;
     let terms = terms.trim().to_owned();
     let chain = TermChain::parse(&terms).ok_or_else(|| FailPointError::Terms(terms.clone()))?;
@@ -185,7 +194,7 @@ pub fn set(name: &str, terms: &str) -> Result<(), FailPointError> {
 ///
 /// # Errors
 /// Fails if the failpoint does not exist or is already disabled.
-pub fn clear(name: &str) -> Result<(), FailPointError> {
+pub(crate) fn clear(name: &str) -> Result<(), FailPointError> {
     let name = resolve_failpoint_name(name)?;
     let mut points = lock_failpoints();
     let was_enabled = points.remove(name).is_some();
@@ -194,7 +203,7 @@ pub fn clear(name: &str) -> Result<(), FailPointError> {
 }
 
 /// Returns all failpoints and their terms, sorted by name. Disabled failpoints have empty terms.
-pub fn list() -> Vec<(&'static str, String)> {
+pub(crate) fn list() -> Vec<(&'static str, String)> {
     let points = lock_failpoints();
     let mut names = NAMES;
     names.sort_unstable();
@@ -206,7 +215,7 @@ pub fn list() -> Vec<(&'static str, String)> {
 ///
 /// # Errors
 /// Fails if the failpoint does not exist or is disabled.
-pub fn terms(name: &str) -> Result<String, FailPointError> {
+pub(crate) fn terms(name: &str) -> Result<String, FailPointError> {
     let name = resolve_failpoint_name(name)?;
     let disabled_error = || FailPointError::Disabled(name.to_owned());
     lock_failpoints().get(name).map(|point| point.terms.clone()).ok_or_else(disabled_error)
@@ -216,7 +225,7 @@ pub fn terms(name: &str) -> Result<String, FailPointError> {
 ///
 /// # Errors
 /// Fails if the failpoint does not exist or is disabled.
-pub fn trigger_count(name: &str) -> Result<u64, FailPointError> {
+pub(crate) fn trigger_count(name: &str) -> Result<u64, FailPointError> {
     let name = resolve_failpoint_name(name)?;
     let disabled_error = || FailPointError::Disabled(name.to_owned());
     lock_failpoints().get(name).map(|point| point.trigger_count).ok_or_else(disabled_error)
@@ -226,7 +235,7 @@ pub fn trigger_count(name: &str) -> Result<u64, FailPointError> {
 ///
 /// # Errors
 /// Fails at the first malformed item or error from [`set`]. Earlier items stay in effect.
-pub fn set_many(text: &str) -> Result<(), FailPointError> {
+pub(crate) fn set_many(text: &str) -> Result<(), FailPointError> {
     for assignment in text.split(';').map(str::trim).filter(|assignment| !assignment.is_empty()) {
         let syntax_error = || FailPointError::Terms(assignment.to_owned());
         let (name, terms) = assignment.split_once('=').ok_or_else(syntax_error)?;
@@ -248,7 +257,8 @@ mod tests {
         assert_eq!(hit("beforeCommit"), None);
         assert_eq!(hit("afterCommit"), None);
 
-        assert_eq!((count("beforeCommit"), count("afterCommit")), (Ok(2), Ok(1)));
+        assert_eq!(trigger_count("beforeCommit"), Ok(2));
+        assert_eq!(trigger_count("afterCommit"), Ok(1));
         assert_eq!(terms("beforeCommit"), Ok("2*return(\"x\")".into()));
         assert_eq!(list().iter().filter(|(_, terms)| !terms.is_empty()).count(), 2);
 

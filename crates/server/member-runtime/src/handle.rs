@@ -16,6 +16,7 @@ use arc_swap::Guard;
 use bytes::{Bytes, BytesMut};
 use mainstay_apply::{Alarms, ApplyReply, AuthInfo};
 use mainstay_backend::Backend;
+use mainstay_failpoints::fail_value;
 use mainstay_limits::Limit;
 use mainstay_membership::Membership;
 use mainstay_mvcc::{KvHash, MvccError, View};
@@ -195,6 +196,11 @@ impl MemberHandle {
     /// Returns `TooManyRequests` if Raft's queue is full, a timeout error if the request timeout
     /// expires, or `Stopped` if the member is stopping.
     pub async fn read_barrier(&self) -> Result<(), RequestError> {
+        // A planted bug, which proves that etcd's robustness suite detects stale reads.
+        if fail_value!("mainstaySkipReadIndex").is_some() {
+            return Ok(());
+        }
+
         // A cluster's only member cannot be deposed, and it publishes its view before replying, so
         // its current view is linearizable.
         if self.shared.status.is_view_linearizable() {

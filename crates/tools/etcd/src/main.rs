@@ -5,8 +5,6 @@
 //! allocator, the logger, signals and exit codes. Start reading at [`run::run`].
 
 mod descriptors;
-#[cfg(feature = "failpoints")]
-mod failpoints;
 mod gateway;
 mod grpc_proxy;
 mod memory;
@@ -89,9 +87,8 @@ fn run_member(
     if let Err(error) = mainstay_logging::init(&startup_log::log_settings(&config.log)) {
         return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
     }
-    #[cfg(feature = "failpoints")]
-    if let Err(error) = failpoints::start() {
-        return print_output(1, "", &format!("etcd: failure points: {error}\n"));
+    if let Err(error) = mainstay_failpoints::init_from_env() {
+        return print_output(1, "", &format!("etcd: failpoints: {error}\n"));
     }
 
     log_notices(notices);

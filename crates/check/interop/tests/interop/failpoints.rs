@@ -1,35 +1,33 @@
-//! Tests a build with the `failpoints` feature: a running member hits and counts every failpoint,
-//! and its HTTP API behaves like gofail's. A normal build must contain no failpoints.
+//! Tests the failpoints of the test build: a running member hits and counts every failpoint, and
+//! its HTTP API behaves like gofail's.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use mainstay_interop::secrets::CapturedOutputs;
-use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports, mainstay_binary};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, TestDirectory, free_ports, long_timeouts, mainstay_binary,
+};
 use mainstay_testing::http::TestHttpClient;
 use mainstay_testing::{EtcdProcess, MemberPorts};
 
-/// Failpoints that are only hit by a follower that receives a snapshot.
-const FOLLOWER_FAILPOINTS: [&str; 8] = [
+/// Failpoints that a single member never hits, but a follower that receives a snapshot does.
+const FOLLOWER_FAILPOINTS: [&str; 11] = [
     "applyAfterOpenSnapshot",
     "applyBeforeOpenSnapshot",
+    "mainstayDropRaftMessages",
     "raftAfterApplySnap",
     "raftAfterSaveSnap",
     "raftAfterWALRelease",
     "raftBeforeApplySnap",
     "raftBeforeFollowerSend",
     "raftBeforeSaveSnap",
+    "snapDBDirSyncError",
+    "snapDBRenameBeforeDirSync",
 ];
-
-/// Returns the path of an `etcd` that was built with the `failpoints` feature.
-fn failpoints_etcd() -> PathBuf {
-    std::env::var_os("MAINSTAY_FAILPOINTS_ETCD")
-        .expect("MAINSTAY_FAILPOINTS_ETCD is not set: run `bash .ci/test soak failpoints::`")
-        .into()
-}
 
 /// A member built with failpoints. It is killed on drop.
 struct FailpointsMember {
@@ -45,11 +43,9 @@ impl FailpointsMember {
         let failpoints_port = free_ports().client;
         let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")));
         let MemberPorts { client: client_port, peer: peer_port } = spec.ports;
-        let normal_command = spec.command();
 
-        let mut command = Command::new(failpoints_etcd());
+        let mut command = spec.command();
         command
-            .args(normal_command.get_args())
             .args(flags)
             .env("GOFAIL_HTTP", format!("127.0.0.1:{failpoints_port}"))
             .env("GOFAIL_FAILPOINTS", failpoints);
@@ -61,7 +57,10 @@ impl FailpointsMember {
 
     /// Sends a request to the failpoint HTTP API, and returns the status and body.
     fn failpoints_request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
-        http_request(self.failpoints_port, method, path, body).expect("the failpoint API responds")
+        http_request(self.failpoints_port, method, path, body).expect(
+            "the failpoint API responds; binaries in MAINSTAY_OURS must be built with \
+             `--features mainstay-etcd/failpoints`",
+        )
     }
 
     fn hit_counts(&self) -> BTreeMap<String, u64> {
@@ -78,7 +77,7 @@ impl FailpointsMember {
 
     fn run_etcdctl(&self, args: &[&str]) -> Output {
         let endpoint = format!("127.0.0.1:{}", self.client_port);
-        let mut command = Command::new(mainstay_binary("etcdctl"));
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         command.arg("--endpoints").arg(endpoint).args(args).stdin(Stdio::null());
         command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"))
     }
@@ -131,8 +130,7 @@ fn trigger_failpoints(member: &FailpointsMember) {
 }
 
 #[test]
-#[ignore = "soak: builds etcd with failpoints"]
-fn soak_every_failpoint_is_hit_and_counted() {
+fn every_failpoint_is_hit_and_counted() {
     let directory = TestDirectory::new("failpoints");
     let set_all_failpoints = |terms: &str| {
         let names = failpoint_names();
@@ -188,8 +186,7 @@ fn failpoint_names() -> &'static [String] {
 }
 
 #[test]
-#[ignore = "soak: builds etcd with failpoints"]
-fn soak_failpoint_http_api_matches_gofail() {
+fn failpoint_http_api_matches_gofail() {
     let directory = TestDirectory::new("failpoints-face");
     let member = FailpointsMember::start(directory.path(), "m1", "", &[]);
 
@@ -250,8 +247,7 @@ fn soak_failpoint_http_api_matches_gofail() {
 
 /// The log must not reveal the values or passwords of requests that are in flight during a panic.
 #[test]
-#[ignore = "soak: builds etcd with failpoints"]
-fn soak_panic_log_contains_no_secrets() {
+fn panic_log_contains_no_secrets() {
     let directory = TestDirectory::new("failpoints-secrets");
     for (secret, name, line) in [
         ("canary-value-of-a-panic", "put", "put key canary-value-of-a-panic"),
@@ -278,25 +274,5 @@ fn soak_panic_log_contains_no_secrets() {
         let mut outputs = CapturedOutputs::default();
         outputs.add("the log", log);
         assert_eq!(outputs.find(secret), Vec::<String>::new(), "{secret} was leaked");
-    }
-}
-
-#[test]
-#[ignore = "soak: builds etcd with failpoints"]
-fn soak_normal_build_contains_no_failpoint_names() {
-    // Get the names first, because the failpoints build temporarily replaces the normal binary.
-    let names = failpoint_names();
-    let binary = std::fs::read(mainstay_binary("etcd")).expect("read the binary");
-    let binary_contains =
-        |text: &str| binary.windows(text.len()).any(|window| window == text.as_bytes());
-    assert!(binary_contains("saved snapshot"), "string literals can be found in the binary");
-
-    // String literals are stored back to back, so a short name may appear by chance. For example,
-    // `after` followed by `CommitBeyondLog` contains `afterCommit`.
-    let long_names: Vec<&str> =
-        names.iter().map(String::as_str).filter(|name| name.len() > 13).chain(["GOFAIL"]).collect();
-    assert!(long_names.len() > 20, "{long_names:?}");
-    for name in long_names {
-        assert!(!binary_contains(name), "{name} is in a normal build");
     }
 }

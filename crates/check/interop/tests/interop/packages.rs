@@ -129,6 +129,20 @@ fn static_binaries_form_cluster_by_hostname_in_empty_chroot() {
 
 #[test]
 #[ignore = "needs static builds and packaging tools; run `bash .ci/test packages`"]
+fn packaged_etcd_contains_no_failpoints() {
+    let directory = TestDirectory::new("no-failpoints");
+    let binaries_dir = find_single_entry(&build_package(&directory, "programs", &[]), Path::is_dir);
+    let strings = run_for_stdout(Command::new("strings").arg(binaries_dir.join("etcd")));
+
+    assert!(strings.contains("saved snapshot"), "string literals can be found in the binary");
+    // The server, and one failpoint for each of the three macros.
+    for name in ["GOFAIL", "raftBeforeSave", "mainstaySkipReadIndex", "beforeSendWatchResponse"] {
+        assert!(!strings.contains(name), "the packaged binary contains {name}");
+    }
+}
+
+#[test]
+#[ignore = "needs static builds and packaging tools; run `bash .ci/test packages`"]
 #[expect(clippy::too_many_lines, reason = "the checks share one image build")]
 fn container_image_matches_deploy_manifests_and_serves_requests() {
     require_tool("busybox");

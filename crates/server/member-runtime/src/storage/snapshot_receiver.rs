@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use mainstay_backend::{Bucket, meta};
 use mainstay_env::{Clock, Disk, File, OpenMode};
+use mainstay_failpoints::{fail_point, fail_value};
 use mainstay_types::{DataDir, Index};
 use mainstay_wal::snap;
 
@@ -175,6 +176,11 @@ impl SnapshotReceiver {
 
         self.disk.rename(&self.temp_path, &self.target_path)?;
         self.file = None;
+
+        fail_point!("snapDBRenameBeforeDirSync");
+        if let Some(message) = fail_value!("snapDBDirSyncError") {
+            return Err(io::Error::other(message));
+        }
         self.disk.sync_dir(&self.snap_dir)
     }
 }

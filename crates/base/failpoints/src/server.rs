@@ -1,13 +1,12 @@
 //! An HTTP server that controls failpoints, compatible with etcd's gofail.
 //!
-//! `GOFAIL_FAILPOINTS` sets failpoints at startup, and `GOFAIL_HTTP` is the server's address. This
-//! module is compiled only into builds for chaos tests.
+//! `GOFAIL_FAILPOINTS` sets failpoints at startup, and `GOFAIL_HTTP` is the server's address.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use mainstay_failpoints::{self as failpoints, FailPointError};
+use crate::points::{self, FailPointError};
 
 /// Maximum number of bytes read from a request body. A body holds only gofail *terms*, which are
 /// short actions such as `sleep(100)`.
@@ -19,9 +18,9 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Fails if a failpoint or its terms are not recognized, or the address cannot be bound.
-pub(crate) fn start() -> io::Result<()> {
+pub fn init_from_env() -> io::Result<()> {
     if let Ok(assignments) = std::env::var("GOFAIL_FAILPOINTS") {
-        failpoints::set_many(&assignments).map_err(io::Error::other)?;
+        points::set_many(&assignments).map_err(io::Error::other)?;
     }
 
     if let Ok(address) = std::env::var("GOFAIL_HTTP") {
@@ -64,7 +63,7 @@ fn serve_connection(mut socket: TcpStream) -> io::Result<()> {
     reader.take(u64::min(content_length, BODY_BYTES_MAX)).read_to_string(&mut request_body)?;
 
     // A failpoint that kills the process must wait until the response has been sent.
-    let _guard = failpoints::suppress_panics();
+    let _guard = points::suppress_panics();
     let (status, response_body) = handle_request(&method, &target, &request_body);
     let response_head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
@@ -92,20 +91,19 @@ fn handle_request(method: &str, target: &str, body: &str) -> (&'static str, Stri
 
     match (method, name.strip_suffix("/count")) {
         ("PUT", _) if name.eq_ignore_ascii_case("failpoints") => {
-            to_response(failpoints::set_many(body), "fail to set failpoint: ")
+            to_response(points::set_many(body), "fail to set failpoint: ")
         }
-        ("PUT", _) => to_response(failpoints::set(name, body), "fail to set failpoint: "),
-        ("DELETE", _) => to_response(failpoints::clear(name), "failed to delete failpoint "),
+        ("PUT", _) => to_response(points::set(name, body), "fail to set failpoint: "),
+        ("DELETE", _) => to_response(points::clear(name), "failed to delete failpoint "),
         ("GET", None) if name.is_empty() => {
-            let lines =
-                failpoints::list().into_iter().map(|(name, terms)| format!("{name}={terms}\n"));
+            let lines = points::list().into_iter().map(|(name, terms)| format!("{name}={terms}\n"));
             (OK, lines.collect())
         }
-        ("GET", Some(name)) => match failpoints::trigger_count(name) {
+        ("GET", Some(name)) => match points::trigger_count(name) {
             Ok(count) => (OK, count.to_string()),
             Err(error) => (NOT_FOUND, format!("failed to GET: {error}\n")),
         },
-        ("GET", None) => match failpoints::terms(name) {
+        ("GET", None) => match points::terms(name) {
             Ok(terms) => (OK, format!("{terms}\n")),
             Err(error) => (NOT_FOUND, format!("failed to GET: {error}\n")),
         },
