@@ -10,6 +10,11 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(DESCRIPTOR_SET).expect("the generated descriptor set is valid")
 });
 
+/// Returns the descriptors of everything in this crate's `.proto` files.
+pub fn descriptor_pool() -> &'static DescriptorPool {
+    &POOL
+}
+
 /// Returns the descriptor of a message type.
 ///
 /// # Panics

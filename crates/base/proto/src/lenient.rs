@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use prost::encoding::{WireType, encode_varint};
 use prost::{DecodeError, Name};
-use prost_reflect::{Kind, MessageDescriptor};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
 /// Maximum nesting depth of messages. Transactions can be nested 129 levels deep, and each level
 /// consists of two messages.
@@ -55,9 +55,10 @@ fn copy_known_fields(
         }
 
         let field = u32::try_from(tag >> 3).ok().and_then(|number| descriptor.get_field(number));
-        let should_keep = |kind: &Kind| open_groups == 0 && kind.wire_type() == wire_type;
-        let Some(kind) = field.map(|field| field.kind()).filter(should_keep) else { continue };
-        let value = match kind {
+        let should_keep =
+            |field: &FieldDescriptor| open_groups == 0 && accepts_wire_type(field, wire_type);
+        let Some(field) = field.filter(should_keep) else { continue };
+        let value = match field.kind() {
             Kind::Message(nested_descriptor) => {
                 copy_known_fields(value, &nested_descriptor, remaining_depth)?
             }
@@ -75,8 +76,14 @@ fn copy_known_fields(
     (open_groups == 0).then_some(output)
 }
 
+fn accepts_wire_type(field: &FieldDescriptor, wire_type: WireType) -> bool {
+    // A list of numbers may be packed into one length-delimited value.
+    wire_type == field.kind().wire_type()
+        || (field.is_list() && wire_type == WireType::LengthDelimited)
+}
+
 /// Consumes a field's value from `rest`, and returns it without its length prefix.
-fn take_value<'b>(rest: &mut &'b [u8], wire_type: WireType) -> Option<&'b [u8]> {
+pub(crate) fn take_value<'b>(rest: &mut &'b [u8], wire_type: WireType) -> Option<&'b [u8]> {
     let length = match wire_type {
         WireType::Varint => rest.iter().position(|byte| *byte < 0x80)? + 1,
         WireType::SixtyFourBit => 8,
@@ -88,7 +95,7 @@ fn take_value<'b>(rest: &mut &'b [u8], wire_type: WireType) -> Option<&'b [u8]> 
 }
 
 /// Consumes a varint from `rest`. Discards bits beyond the 64th, like etcd 3.5 and unlike prost.
-fn take_varint(rest: &mut &[u8]) -> Option<u64> {
+pub(crate) fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     let bytes = take_value(rest, WireType::Varint)?;
     Some(bytes.iter().rev().fold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)))
 }

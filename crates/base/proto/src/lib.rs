@@ -11,6 +11,7 @@
 pub mod descriptors;
 pub mod lenient;
 pub mod name;
+pub mod versions;
 
 pub use prost::{self, Message};
 pub use prost_reflect as reflect;

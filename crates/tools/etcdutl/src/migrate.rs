@@ -5,9 +5,9 @@ use mainstay_backend::bolt::{BoltReader, WriteBatch};
 use mainstay_backend::{Bucket, meta};
 use mainstay_cli::etcdutl::MigrateArgs;
 use mainstay_cli::json::JsonObjectBuilder;
-use mainstay_cli::quote::quote;
-use mainstay_proto::{Message as _, etcdserverpb};
+use mainstay_proto::{etcdserverpb, lenient, versions};
 use mainstay_raft::EntryKind;
+use mainstay_snapshot_file::parse_target_version;
 use mainstay_types::{ETCD_VERSION, Version};
 
 use crate::configuration::RaftConfiguration;
@@ -27,7 +27,8 @@ pub(crate) fn run(
     context: &mut EtcdutlContext<'_>,
 ) -> Result<(), EtcdutlFailure> {
     reject_arguments("migrate", &args.extra)?;
-    let target = parse_target_version(args.target_version.as_str())?;
+    let target = parse_target_version(args.target_version.as_str())
+        .map_err(|error| EtcdutlFailure::bad_args(error.to_string()))?;
     let dir = DataDir::new(&args.data_dir);
     let lock = lock_db(context, &dir.db)?;
     let reader = open_db(context, &dir.db)?;
@@ -57,11 +58,11 @@ pub(crate) fn run(
         Ok(steps)
     });
     let steps = match migration {
-        Ok(steps) => steps,
+        Ok(steps) => Some(steps),
         Err(failure) if args.force => {
             let fields = JsonObjectBuilder::default().text("error", &failure.message);
             context.info("normal migrate failed, trying with force", fields);
-            vec![target]
+            None
         }
         Err(failure) => return Err(failure),
     };
@@ -69,6 +70,10 @@ pub(crate) fn run(
     drop(reader);
     drop(lock);
     write_storage_version(context, &dir, target)?;
+    let Some(steps) = steps else {
+        log_forced_version(context, target);
+        return Ok(());
+    };
     for step in steps {
         let fields = JsonObjectBuilder::default().text("new-storage-version", &step.to_string());
         context.info("updated storage version", fields);
@@ -76,24 +81,14 @@ pub(crate) fn run(
     Ok(())
 }
 
-/// Parses a version of the form `X.Y`, which must be at least 3.5.
-fn parse_target_version(text: &str) -> Result<Version, EtcdutlFailure> {
-    if text.matches('.').count() != 1 {
-        let text = quote(text.as_bytes());
-        let message = format!("wrong target version format, expected \"X.Y\", got {text}");
-        return Err(EtcdutlFailure::bad_args(message));
+fn log_forced_version(context: &mut EtcdutlContext<'_>, target: Version) {
+    let fields = JsonObjectBuilder::default();
+    if target < V3_6 {
+        context.warn("forcefully cleared storage version", fields);
+    } else {
+        let version = format!("{}.{}", target.major, target.minor);
+        context.warn("forcefully set storage version", fields.text("storage-version", &version));
     }
-
-    let version: Version = text.parse().map_err(|error| {
-        EtcdutlFailure::bad_args(format!("failed to parse target version: {error}"))
-    })?;
-    if version < V3_5 {
-        let major = version.major;
-        let minor = version.minor;
-        let message = format!("target version \"{major}.{minor}\" not supported. Minimal \"3.5\"");
-        return Err(EtcdutlFailure::bad_args(message));
-    }
-    Ok(version)
 }
 
 /// Returns the storage version of a database. etcd 3.5 records none, but does record a term.
@@ -189,7 +184,7 @@ fn check_downgrade(
 }
 
 /// Returns the oldest etcd version that can read the entries after the newest snapshot, or `None`
-/// if even 3.5, the oldest supported target, can read them.
+/// if none of them is a v3 request.
 fn min_version_for_log(
     context: &EtcdutlContext<'_>,
     dir: &DataDir,
@@ -200,19 +195,22 @@ fn min_version_for_log(
     let replay = mainstay_wal::read(&*context.disk, &dir.wal, &snapshot_record)
         .map_err(|error| to_failure(format!("failed to read wal: {error}")))?;
 
-    let mut required_version = None;
-    for entry in replay.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
-        // Anything other than an `InternalRaftRequest` is a v2 request, which 3.5 can read.
-        let Ok(request) = etcdserverpb::InternalRaftRequest::decode(entry.data.clone()) else {
-            continue;
-        };
-        // This is the only request type that etcd 3.5 does not know.
-        if let Some(version_test) = request.downgrade_version_test {
-            let declared_version = version_test.ver.parse::<Version>().unwrap_or(V3_6);
-            required_version = required_version.max(Some(declared_version.max(V3_6)));
-        }
-    }
-    Ok(required_version)
+    let normal_entries = replay.entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
+    Ok(normal_entries.filter_map(|entry| min_version_for_request(&entry.data)).max())
+}
+
+/// Returns the oldest etcd version that can apply a request. Returns `None` if it is not an
+/// `InternalRaftRequest`: it is then a v2 request, which every supported target can read.
+fn min_version_for_request(data: &Bytes) -> Option<Version> {
+    let version = versions::required_version::<etcdserverpb::InternalRaftRequest>(data);
+    version.max(declared_test_version(data))
+}
+
+/// Returns the version in the request with which etcd's tests imitate an entry of that version.
+fn declared_test_version(data: &Bytes) -> Option<Version> {
+    let request: etcdserverpb::InternalRaftRequest = lenient::decode(data.clone()).ok()?;
+    let etcdserverpb::DowngradeVersionTestRequest { ver } = request.downgrade_version_test?;
+    ver.parse().ok()
 }
 
 fn write_storage_version(
@@ -236,6 +234,8 @@ fn write_storage_version(
 
 #[cfg(test)]
 mod tests {
+    use mainstay_proto::Message as _;
+
     use super::*;
 
     fn v3(minor: u64) -> Version {
@@ -257,5 +257,19 @@ mod tests {
         assert_eq!(plan_error(v3(5), v3(9)), expected);
         assert_eq!(plan_error(v3(8), v3(5)), expected);
         assert!(plan_error(v3(5), Version::major_minor(4, 0)).contains("major"));
+    }
+
+    #[test]
+    fn request_needs_newer_of_its_field_versions_and_its_declared_version() {
+        for (declared_version, expected_version) in [("3.5.0", v3(6)), ("3.7.0", v3(7))] {
+            let version_test =
+                etcdserverpb::DowngradeVersionTestRequest { ver: declared_version.to_owned() };
+            let request = etcdserverpb::InternalRaftRequest {
+                downgrade_version_test: Some(version_test),
+                ..Default::default()
+            };
+            let data = request.encode_to_vec().into();
+            assert_eq!(min_version_for_request(&data), Some(expected_version));
+        }
     }
 }
