@@ -1,9 +1,9 @@
 //! Tests for compatibility with the JSON of etcd's gateway.
 
-use mainstay_proto::descriptors::method_descriptor;
+use mainstay_proto::descriptors::{descriptor_pool, method_descriptor};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_proto::reflect::MessageDescriptor;
+use mainstay_proto::reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use prost::Message;
 
 use crate::{JsonToProtoError, NextObject, ObjectSplitter, json_to_proto, proto_to_json};
@@ -335,6 +335,45 @@ fn put_request_round_trips_through_json() {
     let descriptor = &request_type(PUT);
     proto_to_json(descriptor, &put.encode_to_vec(), &mut json).expect("valid message");
     assert_eq!(json_to_proto(descriptor, &json, 1000).expect("valid JSON"), put.encode_to_vec());
+}
+
+/// Returns a value for `field` that is not its default.
+fn sample_value(field: &FieldDescriptor) -> Value {
+    let value = match field.kind() {
+        Kind::Bool => Value::Bool(true),
+        Kind::Int32 => Value::I32(-7),
+        Kind::Int64 => Value::I64(-7),
+        Kind::Uint32 => Value::U32(7),
+        Kind::Uint64 => Value::U64(7),
+        Kind::String => Value::String("text".to_owned()),
+        Kind::Bytes => Value::Bytes("data".into()),
+        Kind::Enum(_) => Value::EnumNumber(1),
+        Kind::Message(message) if !field.is_map() => Value::Message(DynamicMessage::new(message)),
+        _ => panic!("the gateway does not support the type of {}", field.full_name()),
+    };
+    if field.is_list() { Value::List(vec![value; 2]) } else { value }
+}
+
+#[test]
+fn every_field_of_etcd_messages_round_trips_through_json() {
+    let other_packages = ["mainstaypb", "grpc.health.v1"];
+    let messages = descriptor_pool().all_messages();
+    for descriptor in messages.filter(|message| !other_packages.contains(&message.package_name())) {
+        for field in descriptor.fields() {
+            let name = field.full_name();
+            let mut message = DynamicMessage::new(descriptor.clone());
+            message.set_field(&field, sample_value(&field));
+
+            let mut json = Vec::new();
+            proto_to_json(&descriptor, &message.encode_to_vec(), &mut json).expect(name);
+            let bytes = json_to_proto(&descriptor, &json, 1 << 20).expect(name);
+            assert_eq!(
+                DynamicMessage::decode(descriptor.clone(), &bytes[..]),
+                Ok(message),
+                "{name}"
+            );
+        }
+    }
 }
 
 #[test]

@@ -680,7 +680,7 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::HashKvRequest>,
     ) -> Result<HashKvCallResult, Status> {
-        let revision = request.revision;
+        let pb::HashKvRequest { revision } = **request;
         self.handle.wait_for_compaction_hash(revision).await;
         self.wait_for_view().await;
 

@@ -301,7 +301,7 @@ impl Default for RuntimeOptions {
             ),
             force_new_cluster: false,
             client_urls: vec!["http://localhost:2379".into()],
-            initial_cluster_version: Version::major_minor(3, 7),
+            initial_cluster_version: mainstay_types::ETCD_VERSION.without_patch(),
             hold_cluster_version: true,
             learners_max: limits::LEARNERS_DEFAULT,
             tick: Duration::from_millis(100),

@@ -46,9 +46,11 @@ impl DeferredReads {
         DeferredReads { reads, view }
     }
 
-    /// Returns how many keys [`ResponseEncoder::new`] may examine, or `None` if it reads values.
+    /// Returns how many keys [`ResponseEncoder::new`] may examine, or `None` if the reads may need
+    /// many values that are not part of the response.
     pub fn examined_keys_max(&self) -> Option<usize> {
-        self.reads.iter().map(|read| read.query.examined_keys_max(read.key_count)).sum()
+        let index = self.view.key_index();
+        self.reads.iter().map(|read| read.query.examined_keys_max(index, read.key_count)).sum()
     }
 
     /// Returns the memory that [`ResponseEncoder::new`] allocates for these reads.
@@ -205,15 +207,11 @@ impl SegmentPlanner<'_> {
         let chunks = self.start_read()?;
         match response {
             Response::ResponseRange(range) if chunks.is_none() => self.add_fields(range),
-            Response::ResponseRange(range) => {
+            Response::ResponseRange(pb::RangeResponse { header, kvs: _, more: _, count }) => {
                 let more = chunks.as_ref().is_some_and(RangeChunks::is_truncated);
-                self.add_fields(&pb::RangeResponse { header: range.header, ..Default::default() });
+                self.add_fields(&pb::RangeResponse { header: *header, ..Default::default() });
                 self.add_pairs(RANGE_KVS_FIELD, chunks);
-                self.add_fields(&pb::RangeResponse {
-                    more,
-                    count: range.count,
-                    ..Default::default()
-                });
+                self.add_fields(&pb::RangeResponse { more, count: *count, ..Default::default() });
             }
             Response::ResponsePut(put) => {
                 self.add_fields(put);

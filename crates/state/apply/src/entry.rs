@@ -252,18 +252,17 @@ fn to_entry_fault(error: mainstay_proto::prost::DecodeError) -> EntryFault {
 fn convert_cluster_version_set(
     request: membershippb::ClusterVersionSetRequest,
 ) -> Result<Request, EntryFault> {
-    match request.ver.parse() {
+    let membershippb::ClusterVersionSetRequest { ver } = request;
+    match ver.parse() {
         Ok(version) => Ok(Request::ClusterVersionSet(version)),
-        Err(_) => Err(EntryFault::ClusterVersion(request.ver)),
+        Err(_) => Err(EntryFault::ClusterVersion(ver)),
     }
 }
 
 fn convert_member_attributes_set(request: membershippb::ClusterMemberAttrSetRequest) -> Request {
-    let attributes = request.member_attributes.unwrap_or_default();
-    Request::MemberAttributesSet(
-        MemberId(request.member_id),
-        PublishedAttributes { name: attributes.name, client_urls: attributes.client_urls },
-    )
+    let membershippb::ClusterMemberAttrSetRequest { member_id, member_attributes } = request;
+    let membershippb::Attributes { name, client_urls } = member_attributes.unwrap_or_default();
+    Request::MemberAttributesSet(MemberId(member_id), PublishedAttributes { name, client_urls })
 }
 
 /// The JSON form in which an etcd 3.5 member publishes its attributes.
@@ -374,7 +373,7 @@ impl TopLevelFields {
 }
 
 /// Reads the protobuf varint at `offset` and advances `offset` past it.
-pub(crate) fn read_varint(data: &[u8], offset: &mut usize) -> Result<u64, ()> {
+fn read_varint(data: &[u8], offset: &mut usize) -> Result<u64, ()> {
     let mut value = 0u64;
     for shift in (0..64).step_by(7) {
         let byte = *data.get(*offset).ok_or(())?;

@@ -41,7 +41,9 @@ impl StateMachine {
             }),
             Request::Compaction(request) => self.start_compaction(context, request),
             Request::LeaseGrant(request) => self.grant_lease(context, request),
-            Request::LeaseRevoke(request) => self.revoke_lease(context, LeaseId(request.id)),
+            Request::LeaseRevoke(pb::LeaseRevokeRequest { id }) => {
+                self.revoke_lease(context, LeaseId(id))
+            }
             Request::LeaseCheckpoint(request) => Ok(self.checkpoint_leases(context, &request)),
             Request::Alarm(request) => Ok(self.execute_alarm(context, request)),
             Request::Auth(request) => self.execute_auth(context, *request),
@@ -105,12 +107,12 @@ impl StateMachine {
         context: &mut EntryContext,
         request: pb::LeaseGrantRequest,
     ) -> Result<ApplyReply, ExecutionError> {
-        let lease =
-            self.leases.grant(LeaseId(request.id), request.ttl).map_err(|error| match error {
-                GrantError::ZeroId => ApplyError::LeaseNotFound,
-                GrantError::TtlTooLarge => ApplyError::LeaseTtlTooLarge,
-                GrantError::Exists => ApplyError::LeaseExists,
-            })?;
+        let pb::LeaseGrantRequest { id, ttl } = request;
+        let lease = self.leases.grant(LeaseId(id), ttl).map_err(|error| match error {
+            GrantError::ZeroId => ApplyError::LeaseNotFound,
+            GrantError::TtlTooLarge => ApplyError::LeaseTtlTooLarge,
+            GrantError::Exists => ApplyError::LeaseExists,
+        })?;
 
         write_lease_row(context, lease);
         context.lease_changes.push(LeaseChange::Granted(lease));
@@ -118,7 +120,7 @@ impl StateMachine {
             header: response_header(self.store.revision()),
             id: lease.id.0,
             ttl: lease.ttl,
-            ..Default::default()
+            error: String::new(),
         }))
     }
 
@@ -153,9 +155,9 @@ impl StateMachine {
                 .version()
                 .is_some_and(|version| version >= LEASE_CHECKPOINTS_PERSISTED_SINCE);
 
-        for checkpoint in &request.checkpoints {
-            let id = LeaseId(checkpoint.id);
-            let remaining_ttl_secs = checkpoint.remaining_ttl;
+        let pb::LeaseCheckpointRequest { checkpoints } = request;
+        for &pb::LeaseCheckpoint { id, remaining_ttl: remaining_ttl_secs } in checkpoints {
+            let id = LeaseId(id);
             let Some(lease) = self.leases.checkpoint(id, remaining_ttl_secs) else { continue };
             if should_persist {
                 write_lease_row(context, lease);
@@ -175,11 +177,12 @@ impl StateMachine {
     ) -> ApplyReply {
         use pb::alarm_request::AlarmAction as Action;
 
-        let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
+        let pb::AlarmRequest { action, member_id, alarm: alarm_type } = request;
+        let alarm = pb::AlarmMember { member_id, alarm: alarm_type };
         let is_type_none = alarm.alarm == pb::AlarmType::None as i32;
 
-        let alarms = match Action::try_from(request.action) {
-            Ok(Action::Get) => self.alarms.list(request.alarm),
+        let alarms = match Action::try_from(action) {
+            Ok(Action::Get) => self.alarms.list(alarm_type),
             Ok(Action::Activate) if is_type_none => Vec::new(),
             Ok(Action::Activate) => {
                 let is_new = Arc::make_mut(&mut self.alarms).raise(alarm);
@@ -257,8 +260,9 @@ impl StateMachine {
         context: &mut EntryContext,
         request: DowngradeInfoSetRequest,
     ) -> ApplyReply {
-        let target_version = if request.enabled { request.ver } else { String::new() };
-        let downgrade = ClusterDowngrade { target: target_version, enabled: request.enabled };
+        let DowngradeInfoSetRequest { enabled, ver } = request;
+        let target_version = if enabled { ver } else { String::new() };
+        let downgrade = ClusterDowngrade { target: target_version, enabled };
         context.batch.put(Bucket::Cluster, &b"downgrade"[..], downgrade.to_json());
         Arc::make_mut(&mut self.membership).set_downgrade(downgrade);
         context.effects.membership_changed = true;

@@ -197,9 +197,9 @@ pub(crate) fn execute_delete_range(
     request: pb::DeleteRangeRequest,
     reads: &mut ResponseReads,
 ) -> Result<pb::DeleteRangeResponse, ApplyError> {
-    let needs_prev_kvs =
-        request.prev_kv && reads.request_prev_kvs(key_space, &request.key, &request.range_end)?;
-    let range = KeyRange::from_wire(request.key, request.range_end);
+    let pb::DeleteRangeRequest { key, range_end, prev_kv } = request;
+    let needs_prev_kvs = prev_kv && reads.request_prev_kvs(key_space, &key, &range_end)?;
+    let range = KeyRange::from_wire(key, range_end);
     let DeletedRange { key_count, prev_kvs } = key_space.delete_range(&range, needs_prev_kvs)?;
     Ok(pb::DeleteRangeResponse {
         header: response_header(key_space.revision()),
@@ -268,8 +268,9 @@ fn evaluate_comparisons(
     txn: &pb::TxnRequest,
     comparison_results: &mut Vec<bool>,
 ) -> Result<(), ApplyError> {
+    let pb::TxnRequest { compare: comparisons, success: _, failure: _ } = txn;
     let mut succeeded = true;
-    for compare in &txn.compare {
+    for compare in comparisons {
         if !evaluate_compare(key_space, compare)? {
             succeeded = false;
             break;
@@ -289,14 +290,14 @@ fn evaluate_compare(
     key_space: &impl KeySpaceReader,
     compare: &pb::Compare,
 ) -> Result<bool, ApplyError> {
-    if compare.range_end.is_empty() {
+    // `kv_satisfies_compare` reads the operator and the operand.
+    let pb::Compare { key, range_end, target, result: _, target_union: _ } = compare;
+    if range_end.is_empty() {
         // These targets are available from the key index, without reading the row.
         let indexed_targets = [CompareTarget::Create, CompareTarget::Mod, CompareTarget::Version];
-        let current_kv = match CompareTarget::try_from(compare.target) {
-            Ok(target) if indexed_targets.contains(&target) => {
-                key_space.get_revisions(&compare.key)?
-            }
-            _ => key_space.get(&compare.key)?,
+        let current_kv = match CompareTarget::try_from(*target) {
+            Ok(target) if indexed_targets.contains(&target) => key_space.get_revisions(key)?,
+            _ => key_space.get(key)?,
         };
         return Ok(match current_kv {
             Some(kv) => kv_satisfies_compare(compare, &kv),
@@ -304,7 +305,7 @@ fn evaluate_compare(
         });
     }
 
-    let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
+    let range = KeyRange::from_wire(key.clone(), range_end.clone());
     let range_result =
         key_space.all_keys_match(&range, &mut |kv| kv_satisfies_compare(compare, kv))?;
     Ok(range_result.unwrap_or_else(|| missing_key_satisfies_compare(compare)))
@@ -417,9 +418,9 @@ fn execute_ops<'p>(
     let ops = if succeeded { txn.success } else { txn.failure };
     let mut responses = Vec::with_capacity(ops.len());
 
-    for op in ops {
+    for pb::RequestOp { request } in ops {
         reads.op_number += 1;
-        let response = match op.request {
+        let response = match request {
             Some(TxnOp::RequestRange(range)) => {
                 Response::ResponseRange(reads.range(key_space, &range)?)
             }
@@ -467,22 +468,21 @@ fn write_put(
     request: pb::PutRequest,
     prev_kv: Option<KeyValue>,
 ) -> Result<pb::PutResponse, ApplyError> {
+    let pb::PutRequest { key, value, lease, prev_kv: needs_prev_kv, ignore_value, ignore_lease } =
+        request;
+
     // A key that existed during validation can be missing now if the same transaction removed it
     // with an unbounded delete, which the overlap checks miss. etcd panics in this case. Mainstay
     // uses an empty value and no lease instead.
-    let value = if request.ignore_value {
+    let value = if ignore_value {
         prev_kv.as_ref().map(|kv| kv.value.clone()).unwrap_or_default()
     } else {
-        request.value
+        value
     };
-    let lease = if request.ignore_lease {
-        prev_kv.as_ref().map_or(0, |kv| kv.lease)
-    } else {
-        request.lease
-    };
-    key_space.put(request.key, value, LeaseId(lease))?;
+    let lease = if ignore_lease { prev_kv.as_ref().map_or(0, |kv| kv.lease) } else { lease };
+    key_space.put(key, value, LeaseId(lease))?;
 
-    let prev_kv = if request.prev_kv { prev_kv } else { None };
+    let prev_kv = if needs_prev_kv { prev_kv } else { None };
     Ok(pb::PutResponse { header: response_header(key_space.revision()), prev_kv })
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use mainstay_backend::{Batch, Bucket};
 use mainstay_proto::authpb::permission::Type;
-use mainstay_proto::authpb::{Permission, Role, User};
+use mainstay_proto::authpb::{Permission, Role, User, UserAddOptions};
 use mainstay_proto::name::{escape_name, unescape_name};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
@@ -443,7 +443,8 @@ impl AuthStore {
 
         let options = options.unwrap_or_default();
         let mut user = User { name: encode_name(name), options: Some(options), ..User::default() };
-        if !options.no_password {
+        let UserAddOptions { no_password } = options;
+        if !no_password {
             let password_hash =
                 password::to_stored_hash(password, hashed_password, batch.log_position(), name)?;
             user.password = password_hash.into();
@@ -602,12 +603,13 @@ impl AuthStore {
         request: pb::AuthRoleGrantPermissionRequest,
         batch: &mut Batch,
     ) -> Result<(), AuthError> {
-        let grant = request.perm.ok_or(AuthError::PermissionNotGiven)?;
+        let pb::AuthRoleGrantPermissionRequest { name, perm } = request;
+        let grant = perm.ok_or(AuthError::PermissionNotGiven)?;
         if !has_valid_range(&grant) {
             return Err(AuthError::InvalidManagement);
         }
 
-        let mut role = self.role(&request.name)?.as_ref().clone();
+        let mut role = self.role(&name)?.as_ref().clone();
         let permissions = &mut role.key_permission;
         let index =
             binary_search_first_index(permissions, |permission| permission.key >= grant.key);

@@ -311,9 +311,9 @@ impl WalRecordContent {
 fn decode_metadata(data: &[u8]) -> Result<WalMetadata, ContentError> {
     let invalid_data_error =
         |found: String| ContentError::Invalid { expected: "a member and a cluster", found };
-    let message = etcdserverpb::Metadata::decode(data)
+    let etcdserverpb::Metadata { node_id, cluster_id } = etcdserverpb::Metadata::decode(data)
         .map_err(|error| invalid_data_error(error.to_string()))?;
-    match (message.node_id, message.cluster_id) {
+    match (node_id, cluster_id) {
         (Some(member), Some(cluster)) => {
             Ok(WalMetadata { member: MemberId(member), cluster: ClusterId(cluster) })
         }

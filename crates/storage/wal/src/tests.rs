@@ -2,6 +2,7 @@
 
 mod crashes;
 mod damage;
+mod generated_types;
 mod golden;
 mod model;
 mod recovery;

@@ -107,7 +107,91 @@ impl Namespace {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use mainstay_proto::descriptors::descriptor_pool;
+    use mainstay_proto::reflect::{Kind, MessageDescriptor};
+
     use super::*;
+
+    /// The fields in which the proxy adds or removes the prefix.
+    const TRANSLATED_FIELDS: &[&str] = &[
+        "Compare.key",
+        "Compare.range_end",
+        "DeleteRangeRequest.key",
+        "DeleteRangeRequest.range_end",
+        "DeleteRangeResponse.prev_kvs",
+        "Event.kv",
+        "Event.prev_kv",
+        "KeyValue.key",
+        "LeaseTimeToLiveResponse.keys",
+        "PutRequest.key",
+        "PutResponse.prev_kv",
+        "RangeRequest.key",
+        "RangeRequest.range_end",
+        "RangeResponse.kvs",
+        "RequestOp.request_delete_range",
+        "RequestOp.request_put",
+        "RequestOp.request_range",
+        "RequestOp.request_txn",
+        "ResponseOp.response_delete_range",
+        "ResponseOp.response_put",
+        "ResponseOp.response_range",
+        "ResponseOp.response_txn",
+        "TxnRequest.compare",
+        "TxnRequest.failure",
+        "TxnRequest.success",
+        "TxnResponse.responses",
+        "WatchCreateRequest.key",
+        "WatchCreateRequest.range_end",
+        "WatchRequest.create_request",
+        "WatchResponse.events",
+    ];
+
+    /// The fields whose type could hold a key, but that need no translation.
+    const UNTRANSLATED_FIELDS: &[&str] = &[
+        "Compare.value",
+        "KeyValue.value",
+        "LeaseLeasesResponse.leases",
+        "PutRequest.value",
+        // The proxy rejects this RPC.
+        "RangeStreamResponse.range_response",
+        "WatchRequest.cancel_request",
+        "WatchRequest.progress_request",
+    ];
+
+    /// Collects the fields of type bytes or message, at any depth, except for headers.
+    fn collect_possible_key_fields(message: &MessageDescriptor, names: &mut BTreeSet<String>) {
+        for field in message.fields() {
+            let kind = field.kind();
+            if field.name() == "header" || !matches!(kind, Kind::Bytes | Kind::Message(_)) {
+                continue;
+            }
+
+            let is_new = names.insert(format!("{}.{}", message.name(), field.name()));
+            if is_new && let Kind::Message(nested_message) = kind {
+                collect_possible_key_fields(&nested_message, names);
+            }
+        }
+    }
+
+    /// A new field with an untranslated key would let clients leave their namespace.
+    #[test]
+    fn every_field_that_could_hold_a_key_is_classified() {
+        let mut names = BTreeSet::new();
+        for service_name in ["etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease"] {
+            let service = descriptor_pool().get_service_by_name(service_name).unwrap();
+            for method in service.methods() {
+                collect_possible_key_fields(&method.input(), &mut names);
+                collect_possible_key_fields(&method.output(), &mut names);
+            }
+        }
+
+        for name in TRANSLATED_FIELDS.iter().chain(UNTRANSLATED_FIELDS) {
+            assert!(names.remove(*name), "{name} does not exist");
+        }
+        assert!(names.is_empty(), "decide whether the namespace applies to {names:?}");
+    }
 
     #[test]
     fn prefixed_range_stays_within_namespace() {

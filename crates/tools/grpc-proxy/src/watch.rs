@@ -457,9 +457,9 @@ impl WatchSubscriber {
     }
 
     fn handle_request(&mut self, request: Bytes) -> Result<(), ErrorTrailers> {
-        let request: pb::WatchRequest = decode_message(request)?;
+        let pb::WatchRequest { request_union } = decode_message(request)?;
         let client = self.client;
-        match request.request_union {
+        match request_union {
             Some(RequestUnion::CreateRequest(mut create_request)) => {
                 let namespace = &self.watches.namespace;
                 namespace.prefix_range(&mut create_request.key, &mut create_request.range_end);
@@ -467,12 +467,12 @@ impl WatchSubscriber {
                     coalescer.create_watcher(client, create_request)
                 });
             }
-            Some(RequestUnion::CancelRequest(cancel_request)) => {
+            Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
                 self.watches.with_coalescer(&self.backend_stream, |coalescer| {
-                    coalescer.cancel_watcher(client, cancel_request.watch_id)
+                    coalescer.cancel_watcher(client, watch_id)
                 });
             }
-            Some(RequestUnion::ProgressRequest(_)) => {
+            Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) => {
                 if self.backend_stream.key.dedicated_client.is_none() {
                     self.move_to_dedicated_stream();
                 }

@@ -110,25 +110,21 @@ fn grows_auth_store(request: &AuthRequest) -> bool {
 /// Decodes the request of a call into the form that log entries use.
 fn decode_auth_request(rpc: Rpc, request: Bytes) -> Result<AuthRequest, Status> {
     Ok(match rpc {
-        Rpc::AuthEnable => decode::<pb::AuthEnableRequest>(request).map(|_| AuthRequest::Enable)?,
+        Rpc::AuthEnable => decode(request).map(|pb::AuthEnableRequest {}| AuthRequest::Enable)?,
         Rpc::AuthDisable => {
-            decode::<pb::AuthDisableRequest>(request).map(|_| AuthRequest::Disable)?
+            decode(request).map(|pb::AuthDisableRequest {}| AuthRequest::Disable)?
         }
-        Rpc::AuthStatus => decode::<pb::AuthStatusRequest>(request).map(|_| AuthRequest::Status)?,
+        Rpc::AuthStatus => decode(request).map(|pb::AuthStatusRequest {}| AuthRequest::Status)?,
         Rpc::UserAdd => AuthRequest::UserAdd(decode(request)?),
         Rpc::UserGet => AuthRequest::UserGet(decode(request)?),
-        Rpc::UserList => {
-            decode::<pb::AuthUserListRequest>(request).map(|_| AuthRequest::UserList)?
-        }
+        Rpc::UserList => decode(request).map(|pb::AuthUserListRequest {}| AuthRequest::UserList)?,
         Rpc::UserDelete => AuthRequest::UserDelete(decode(request)?),
         Rpc::UserChangePassword => AuthRequest::UserChangePassword(decode(request)?),
         Rpc::UserGrantRole => AuthRequest::UserGrantRole(decode(request)?),
         Rpc::UserRevokeRole => AuthRequest::UserRevokeRole(decode(request)?),
         Rpc::RoleAdd => AuthRequest::RoleAdd(decode(request)?),
         Rpc::RoleGet => AuthRequest::RoleGet(decode(request)?),
-        Rpc::RoleList => {
-            decode::<pb::AuthRoleListRequest>(request).map(|_| AuthRequest::RoleList)?
-        }
+        Rpc::RoleList => decode(request).map(|pb::AuthRoleListRequest {}| AuthRequest::RoleList)?,
         Rpc::RoleDelete => AuthRequest::RoleDelete(decode(request)?),
         Rpc::RoleGrantPermission => AuthRequest::RoleGrantPermission(decode(request)?),
         Rpc::RoleRevokePermission => AuthRequest::RoleRevokePermission(decode(request)?),

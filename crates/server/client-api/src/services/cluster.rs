@@ -25,7 +25,8 @@ impl Services {
     ) -> Result<(), Status> {
         let request: pb::MemberListRequest = decode(request)?;
         let mut request = self.authorize(caller, request).await?;
-        if request.linearizable {
+        let pb::MemberListRequest { linearizable } = *request;
+        if linearizable {
             // During the read barrier, the member may learn that authentication is enabled.
             let caller = authz::confirm_read(self.member(), caller, false).await?;
             request = self.authorize(&caller, *request).await?;
@@ -42,13 +43,14 @@ impl Services {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberAddRequest = decode(request)?;
-        let peer_urls = normalize_peer_urls(&request.peer_ur_ls)
-            .ok_or_else(|| errors::MEMBER_BAD_URLS.status())?;
+        let pb::MemberAddRequest { peer_ur_ls: peer_urls, is_learner } = &request;
+        let peer_urls =
+            normalize_peer_urls(peer_urls).ok_or_else(|| errors::MEMBER_BAD_URLS.status())?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let new_member = membership::Member {
             id: membership::member_id(&peer_urls, "", Some(now.as_secs() as i64)),
             peer_urls,
-            is_learner: request.is_learner,
+            is_learner: *is_learner,
             ..membership::Member::default()
         };
 
@@ -84,7 +86,8 @@ impl Services {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberRemoveRequest = decode(request)?;
-        let id = MemberId(request.id);
+        let pb::MemberRemoveRequest { id } = request;
+        let id = MemberId(id);
         let check_can_remove = |membership: &Membership, connections: PeerConnectivity<'_>| {
             reconfigure::check_can_remove(membership, id, connections)
         };
@@ -108,13 +111,13 @@ impl Services {
     ) -> Result<(), Status> {
         let request: pb::MemberUpdateRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
+        let pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls } = &*request;
         let has_peers = self.member().membership().members().count() > 1;
-        if has_peers && normalize_peer_urls(&request.peer_ur_ls).is_none() {
+        if has_peers && normalize_peer_urls(peer_urls).is_none() {
             return Err(errors::MEMBER_BAD_URLS.status());
         }
 
-        let change =
-            MembershipChange::UpdatePeerUrls(MemberId(request.id), request.peer_ur_ls.clone());
+        let change = MembershipChange::UpdatePeerUrls(MemberId(*id), peer_urls.clone());
         let members = self.member().change_membership(request.with_request(change)).await?;
         let members = members.iter().map(member_to_proto).collect();
         encode(out, &pb::MemberUpdateResponse { header: self.header_without_revision(), members })

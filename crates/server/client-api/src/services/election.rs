@@ -44,12 +44,11 @@ impl Services {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let request: ProclaimRequest = decode(request)?;
-        let leader_key = request.leader.ok_or_else(missing_leader_key_error)?;
+        let ProclaimRequest { leader, value } = decode(request)?;
+        let leader_key = leader.ok_or_else(missing_leader_key_error)?;
         let client = InternalClient::new(self.clone(), call);
         let lease = client.ensure_lease(leader_key.lease).await?;
-        let header =
-            proclaim(&client, leader_key.key, leader_key.rev, lease, request.value).await?;
+        let header = proclaim(&client, leader_key.key, leader_key.rev, lease, value).await?;
         encode(out, &ProclaimResponse { header })
     }
 
@@ -59,8 +58,8 @@ impl Services {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let request: ResignRequest = decode(request)?;
-        let leader_key = request.leader.ok_or_else(missing_leader_key_error)?;
+        let ResignRequest { leader } = decode(request)?;
+        let leader_key = leader.ok_or_else(missing_leader_key_error)?;
         let client = InternalClient::new(self.clone(), call);
         let header = resign(&client, leader_key.key, leader_key.rev).await?;
         encode(out, &ResignResponse { header })
@@ -72,10 +71,9 @@ impl Services {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let request: LeaderRequest = decode(request)?;
+        let LeaderRequest { name } = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        let oldest_key_request =
-            range_by_create_revision(&queue_prefix(&request.name), SortOrder::Ascend);
+        let oldest_key_request = range_by_create_revision(&queue_prefix(&name), SortOrder::Ascend);
         let range_response = client.range(&oldest_key_request).await?;
         let kv = range_response
             .kvs
@@ -94,10 +92,10 @@ impl Services {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
-        let request: LeaderRequest = decode(request?)?;
+        let LeaderRequest { name } = decode(request?)?;
         let client = InternalClient::new(self.clone(), call);
         let charge_response = |bytes| call.client.charge_response(bytes, None);
-        observe(&client, &queue_prefix(&request.name), charge_response, &mut responses).await
+        observe(&client, &queue_prefix(&name), charge_response, &mut responses).await
     }
 }
 

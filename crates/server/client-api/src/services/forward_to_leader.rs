@@ -32,7 +32,7 @@ pub(crate) async fn renew_lease(
     member: &LocalMember,
     request: &Authorized<pb::LeaseKeepAliveRequest>,
 ) -> Result<Option<i64>, Status> {
-    let lease = request.id;
+    let pb::LeaseKeepAliveRequest { id: lease } = **request;
     let peer_call = PeerCall::LeaseRenew { lease: LeaseId(lease) };
     let handle_reply = |response| match response {
         Ok(PeerCallResponse::LeaseRenewed(0)) => ForwardOutcome::Final(Ok(None)),
@@ -50,8 +50,7 @@ pub(crate) async fn lease_time_to_live(
     member: &LocalMember,
     request: &Authorized<pb::LeaseTimeToLiveRequest>,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-    let id = request.id;
-    let includes_keys = request.keys;
+    let pb::LeaseTimeToLiveRequest { id, keys: includes_keys } = **request;
     let not_found_response = || pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
     let handle_reply = |response| match response {
         Ok(PeerCallResponse::LeaseTimes { ttl, granted: granted_ttl, keys }) => {
@@ -109,8 +108,8 @@ pub(crate) async fn promote(
         _ => ForwardOutcome::Retry,
     };
 
-    let peer_call =
-        PeerCall::Promote { member: MemberId(request.id), token: token.map(str::to_owned) };
+    let pb::MemberPromoteRequest { id } = **request;
+    let peer_call = PeerCall::Promote { member: MemberId(id), token: token.map(str::to_owned) };
     forward_to_leader(member, || promote_if_leader(member, request), &peer_call, handle_reply).await
 }
 

@@ -38,8 +38,8 @@ impl Services {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let request: UnlockRequest = decode(request)?;
-        let response = InternalClient::new(self.clone(), call).delete(request.key).await?;
+        let UnlockRequest { key } = decode(request)?;
+        let response = InternalClient::new(self.clone(), call).delete(key).await?;
         encode(out, &UnlockResponse { header: response.header })
     }
 }
@@ -61,8 +61,9 @@ impl<S: Service> LockEntry<S> {
         client: InternalClient<S>,
         request: LockRequest,
     ) -> Result<LockEntry<S>, Status> {
-        let lease = client.ensure_lease(request.lease).await?;
-        let prefix = queue_prefix(&request.name);
+        let LockRequest { name, lease } = request;
+        let lease = client.ensure_lease(lease).await?;
+        let prefix = queue_prefix(&name);
         let key = queue_key(&prefix, lease);
 
         let put = pb::PutRequest { key: key.clone(), lease, ..Default::default() };

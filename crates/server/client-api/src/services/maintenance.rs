@@ -162,7 +162,8 @@ impl Services {
             return Err(errors::NOT_LEADER.status());
         }
 
-        let target_id = MemberId(request.target_id);
+        let pb::MoveLeaderRequest { target_id } = *request;
+        let target_id = MemberId(target_id);
         let is_voter =
             self.member().membership().member(target_id).is_some_and(|member| !member.is_learner);
         if !is_voter {
@@ -171,11 +172,6 @@ impl Services {
 
         // If this member is the target, there is nothing to do, because it is already the leader.
         if target_id != local_id {
-            tracing::info!(
-                "local-member-id" = %local_id,
-                "transferee-member-id" = %target_id,
-                "leadership transfer starting"
-            );
             self.member().move_leader(request.with_request(target_id)).await?;
         }
         encode(out, &pb::MoveLeaderResponse { header: None })
@@ -189,16 +185,17 @@ impl Services {
     ) -> Result<(), Status> {
         let request: pb::DowngradeRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
-        let action = DowngradeAction::try_from(request.action)
+        let pb::DowngradeRequest { action, version } = &*request;
+        let action = DowngradeAction::try_from(*action)
             .map_err(|_| Status::new(Code::Unknown, "etcdserver: unknown method"))?;
 
         match action {
             DowngradeAction::Validate => {
-                self.validate_downgrade(&request.version).await?;
+                self.validate_downgrade(version).await?;
             }
             DowngradeAction::Enable => {
                 let target_version =
-                    self.validate_downgrade(&request.version).await.inspect_err(|error| {
+                    self.validate_downgrade(version).await.inspect_err(|error| {
                         tracing::warn!(error = %error, "reject downgrade request");
                     })?;
                 let downgrade =

@@ -374,7 +374,8 @@ fn parse_request(
         Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
     })?;
 
-    let command = match request.request_union {
+    let pb::WatchRequest { request_union } = request;
+    let command = match request_union {
         None => return Ok(None),
         // etcd checks for a negative revision first, and then the permission.
         Some(RequestUnion::CreateRequest(create)) if create.start_revision < 0 => {
@@ -413,29 +414,45 @@ fn parse_request(
                 WatchCommand::Create(convert_create_request(create))
             }
         },
-        Some(RequestUnion::CancelRequest(cancel)) => WatchCommand::Cancel(cancel.watch_id),
-        Some(RequestUnion::ProgressRequest(_)) => WatchCommand::Progress,
+        Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
+            WatchCommand::Cancel(watch_id)
+        }
+        Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) => WatchCommand::Progress,
     };
     Ok(Some(command))
 }
 
 fn convert_create_request(create: pb::WatchCreateRequest) -> CreateWatcher {
-    let has_filter = |filter: FilterType| create.filters.contains(&(filter as i32));
-    let filters = WatchFilters {
-        no_put: has_filter(FilterType::Noput),
-        no_delete: has_filter(FilterType::Nodelete),
-    };
+    let pb::WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        progress_notify,
+        filters: filter_numbers,
+        prev_kv,
+        watch_id,
+        fragment,
+    } = create;
+
+    let mut filters = WatchFilters { no_put: false, no_delete: false };
+    for number in filter_numbers {
+        match FilterType::try_from(number) {
+            Ok(FilterType::Noput) => filters.no_put = true,
+            Ok(FilterType::Nodelete) => filters.no_delete = true,
+            Err(_) => {}
+        }
+    }
 
     // An empty key means the smallest key (semantics 6.1).
-    let key = if create.key.is_empty() { Bytes::from_static(b"\0") } else { create.key };
+    let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key };
     CreateWatcher {
-        range: KeyRange::from_wire(key, create.range_end),
-        start_revision: create.start_revision,
+        range: KeyRange::from_wire(key, range_end),
+        start_revision,
         filters,
-        prev_kv: create.prev_kv,
-        progress_notify: create.progress_notify,
-        fragment: create.fragment,
-        watch_id: create.watch_id,
+        prev_kv,
+        progress_notify,
+        fragment,
+        watch_id,
     }
 }
 

@@ -359,8 +359,9 @@ fn range_stream_sends_header_and_count_in_last_chunk() {
             let response = client.call("/etcdserverpb.KV/RangeStream", &request).await;
             assert_eq!(response.code, Some(0), "{}", response.text);
             let chunks = response.messages.iter().map(|message| {
-                let chunk = pb::RangeStreamResponse::decode(message.clone()).expect("a chunk");
-                chunk.range_response.expect("a response")
+                let pb::RangeStreamResponse { range_response } =
+                    pb::RangeStreamResponse::decode(message.clone()).expect("a chunk");
+                range_response.expect("a response")
             });
             chunks.collect::<Vec<pb::RangeResponse>>()
         };

@@ -1,5 +1,6 @@
 //! Codec tests that cover upstream encodings, round trips and malformed input.
 
+mod generated_types;
 mod golden;
 mod random;
 mod streams;

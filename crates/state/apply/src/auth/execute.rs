@@ -56,12 +56,12 @@ impl StateMachine {
         let header = response_header(self.store.revision());
 
         Ok(match request {
-            AuthRequest::UserGet(request) => {
-                let roles = auth.user_roles(&request.name).map_err(ApplyError::from)?;
+            AuthRequest::UserGet(pb::AuthUserGetRequest { name }) => {
+                let roles = auth.user_roles(&name).map_err(ApplyError::from)?;
                 ApplyReply::AuthUserGet(pb::AuthUserGetResponse { header, roles })
             }
-            AuthRequest::RoleGet(request) => {
-                let permissions = auth.role_permissions(&request.role).map_err(ApplyError::from)?;
+            AuthRequest::RoleGet(pb::AuthRoleGetRequest { role }) => {
+                let permissions = auth.role_permissions(&role).map_err(ApplyError::from)?;
                 ApplyReply::AuthRoleGet(pb::AuthRoleGetResponse { header, perm: permissions })
             }
             AuthRequest::UserList => {
@@ -93,11 +93,11 @@ impl StateMachine {
         context: &mut EntryContext,
         request: pb::InternalAuthenticateRequest,
     ) -> Result<ApplyReply, ExecutionError> {
-        self.auth.check_token_allowed(&request.name).map_err(ApplyError::from)?;
+        let pb::InternalAuthenticateRequest { name, password: _, simple_token } = request;
+        self.auth.check_token_allowed(&name).map_err(ApplyError::from)?;
 
-        let token = format!("{}.{}", request.simple_token, self.last_applied().0);
-        let token_change =
-            TokenChange::Issued { user: request.name, token: SimpleToken(token.clone()) };
+        let token = format!("{simple_token}.{}", self.last_applied().0);
+        let token_change = TokenChange::Issued { user: name, token: SimpleToken(token.clone()) };
         context.effects.token_change = Some(Box::new(token_change));
 
         let header = response_header(self.store.revision());
@@ -137,28 +137,28 @@ fn execute_auth_change(
             auth.add_user(&request, batch)?;
             ApplyReply::AuthUserAdd(pb::AuthUserAddResponse { header })
         }
-        AuthRequest::UserDelete(request) => {
-            auth.delete_user(&request.name, batch)?;
+        AuthRequest::UserDelete(pb::AuthUserDeleteRequest { name }) => {
+            auth.delete_user(&name, batch)?;
             ApplyReply::AuthUserDelete(pb::AuthUserDeleteResponse { header })
         }
         AuthRequest::UserChangePassword(request) => {
             auth.change_password(&request, batch)?;
             ApplyReply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header })
         }
-        AuthRequest::UserGrantRole(request) => {
-            auth.grant_role(&request.user, &request.role, batch)?;
+        AuthRequest::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role }) => {
+            auth.grant_role(&user, &role, batch)?;
             ApplyReply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header })
         }
-        AuthRequest::UserRevokeRole(request) => {
-            auth.revoke_role(&request.name, &request.role, batch)?;
+        AuthRequest::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name, role }) => {
+            auth.revoke_role(&name, &role, batch)?;
             ApplyReply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header })
         }
-        AuthRequest::RoleAdd(request) => {
-            auth.add_role(&request.name, batch)?;
+        AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name }) => {
+            auth.add_role(&name, batch)?;
             ApplyReply::AuthRoleAdd(pb::AuthRoleAddResponse { header })
         }
-        AuthRequest::RoleDelete(request) => {
-            auth.delete_role(&request.role, batch)?;
+        AuthRequest::RoleDelete(pb::AuthRoleDeleteRequest { role }) => {
+            auth.delete_role(&role, batch)?;
             ApplyReply::AuthRoleDelete(pb::AuthRoleDeleteResponse { header })
         }
         AuthRequest::RoleGrantPermission(request) => {

@@ -46,13 +46,14 @@ impl AuthRequest {
     ) -> Result<Option<AuthRequest>, EntryFault> {
         Ok(Some(match field_number {
             1000 => {
-                decode_escaping_names::<pb::AuthEnableRequest>(body).map(|_| AuthRequest::Enable)?
+                decode_escaping_names(body).map(|pb::AuthEnableRequest {}| AuthRequest::Enable)?
             }
-            1011 => decode_escaping_names::<pb::AuthDisableRequest>(body)
-                .map(|_| AuthRequest::Disable)?,
+            1011 => {
+                decode_escaping_names(body).map(|pb::AuthDisableRequest {}| AuthRequest::Disable)?
+            }
             1012 => AuthRequest::Authenticate(decode_escaping_names(body)?),
             1013 => {
-                decode_escaping_names::<pb::AuthStatusRequest>(body).map(|_| AuthRequest::Status)?
+                decode_escaping_names(body).map(|pb::AuthStatusRequest {}| AuthRequest::Status)?
             }
             1100 => AuthRequest::UserAdd(decode_escaping_names(body)?),
             1101 => AuthRequest::UserDelete(decode_escaping_names(body)?),
@@ -60,10 +61,10 @@ impl AuthRequest {
             1103 => AuthRequest::UserChangePassword(decode_escaping_names(body)?),
             1104 => AuthRequest::UserGrantRole(decode_escaping_names(body)?),
             1105 => AuthRequest::UserRevokeRole(decode_escaping_names(body)?),
-            1106 => decode_escaping_names::<pb::AuthUserListRequest>(body)
-                .map(|_| AuthRequest::UserList)?,
-            1107 => decode_escaping_names::<pb::AuthRoleListRequest>(body)
-                .map(|_| AuthRequest::RoleList)?,
+            1106 => decode_escaping_names(body)
+                .map(|pb::AuthUserListRequest {}| AuthRequest::UserList)?,
+            1107 => decode_escaping_names(body)
+                .map(|pb::AuthRoleListRequest {}| AuthRequest::RoleList)?,
             1200 => AuthRequest::RoleAdd(decode_escaping_names(body)?),
             1201 => AuthRequest::RoleDelete(decode_escaping_names(body)?),
             1202 => AuthRequest::RoleGet(decode_escaping_names(body)?),

@@ -112,6 +112,20 @@ fn decode_maps_every_field_number_to_its_request() {
 }
 
 #[test]
+fn decode_knows_every_field_of_internal_raft_request() {
+    let descriptor = mainstay_proto::descriptors::message_descriptor::<pb::InternalRaftRequest>();
+    for field in descriptor.fields() {
+        if [FIELD_ID, FIELD_HEADER].contains(&field.number()) {
+            continue;
+        }
+
+        let result = decode_request_field(field.number(), Bytes::new());
+        let is_unknown = matches!(result, Err(EntryFault::UnknownRequest { .. }));
+        assert!(!is_unknown, "entry.rs does not decode {}", field.full_name());
+    }
+}
+
+#[test]
 fn v2_membership_requests_decode_with_or_without_wrapper() {
     let attributes_request = v2_request(
         "PUT",

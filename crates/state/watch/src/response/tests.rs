@@ -65,7 +65,8 @@ fn every_watch_response_type_encodes_correct_status_fields() {
                     canceled,
                     compact_revision,
                     cancel_reason: reason.into(),
-                    ..Default::default()
+                    fragment: false,
+                    events: Vec::new(),
                 };
                 assert_eq!(round_trip(&response, 1 << 20), [expected_response]);
             }

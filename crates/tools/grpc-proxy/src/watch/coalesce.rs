@@ -214,8 +214,19 @@ impl WatchCoalescer {
 
     /// Handles a client's create request.
     pub(super) fn create_watcher(&mut self, client: ClientId, request: pb::WatchCreateRequest) {
+        let pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            progress_notify,
+            mut filters,
+            prev_kv,
+            watch_id,
+            fragment,
+        } = request;
+
         let watchers = self.clients.entry(client).or_default();
-        let Some(id) = watchers.allocate_id(request.watch_id) else {
+        let Some(id) = watchers.allocate_id(watch_id) else {
             let rejection = pb::WatchResponse {
                 watch_id: INVALID_WATCH_ID,
                 created: true,
@@ -230,20 +241,19 @@ impl WatchCoalescer {
 
         // Copy the keys, so that the watcher does not keep a larger receive buffer alive.
         let copy_key = |key: Bytes| Bytes::copy_from_slice(&key);
-        let mut filters = request.filters;
         filters.sort_unstable();
         filters.dedup();
         let watcher = Watcher {
             sharing_key: WatchSharingKey {
-                key: copy_key(request.key),
-                range_end: copy_key(request.range_end),
-                prev_kv: request.prev_kv,
+                key: copy_key(key),
+                range_end: copy_key(range_end),
+                prev_kv,
                 filters,
             },
-            next_revision: request.start_revision,
+            next_revision: start_revision,
             is_created: false,
-            progress_notify: request.progress_notify,
-            fragment: request.fragment,
+            progress_notify,
+            fragment,
             backend_watch_id: 0,
         };
         self.attach_watcher(client, id, watcher);
