@@ -125,8 +125,16 @@ impl fmt::Debug for EventSink {
 /// Formats log fields as `name=value name=value`. Public only so that [`emit!`] can call it.
 #[doc(hidden)]
 pub fn format_fields(fields: &[(&str, &dyn fmt::Display)]) -> String {
-    let pairs = fields.iter().map(|(name, value)| format!("{}={value}", name.trim_matches('"')));
-    pairs.collect::<Vec<_>>().join(" ")
+    let mut pairs = Vec::new();
+    for (quoted_name, value) in fields {
+        // The suffix is an instruction to the logger.
+        let name = quoted_name.trim_matches('"').trim_end_matches(".json");
+        // These are the same in all events of a member.
+        if !matches!(name, "cluster-id" | "local-member-id") {
+            pairs.push(format!("{name}={value}"));
+        }
+    }
+    pairs.join(" ")
 }
 
 /// Records an event, regardless of the log level, and logs it.

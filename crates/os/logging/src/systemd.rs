@@ -8,8 +8,10 @@ use tracing::Level;
 
 /// Notifies the service manager at `NOTIFY_SOCKET`, if any, that this process is ready.
 pub fn notify_ready() {
-    if let Err(error) = notify(false, &[NotifyState::Ready]) {
-        tracing::warn!(%error, "failed to notify systemd for readiness");
+    match notify(false, &[NotifyState::Ready]) {
+        Ok(true) => tracing::info!("successfully notified init daemon"),
+        Ok(false) => {}
+        Err(error) => tracing::warn!(%error, "failed to notify systemd for readiness"),
     }
 }
 

@@ -2,9 +2,10 @@
 //!
 //! Start with [`declare!`], which defines metrics that any thread can update. Each scrape builds a
 //! [`MetricsTable`] from those metrics and from values read on demand, such as the database size.
-//! This crate defines no metrics of its own, and does not know how they are served.
+//! This crate defines only the metrics of the [`process`], and does not know how any are served.
 
 mod histogram;
+pub mod process;
 mod table;
 
 pub use histogram::Histogram;

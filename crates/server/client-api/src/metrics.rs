@@ -3,7 +3,6 @@
 mod client_versions;
 pub(crate) mod grpc;
 pub(crate) mod health;
-pub(crate) mod process;
 mod requests;
 mod table;
 

@@ -69,5 +69,5 @@ pub mod binaries {
     pub use crate::files::{PathResolver, StartupCheckError, check_files};
     pub use crate::lifecycle::StartupPhase;
     pub use crate::options::rotation_settings;
-    pub use crate::startup_log::log_notices;
+    pub use crate::startup_log::{log_notices, log_shutdown};
 }

@@ -95,6 +95,9 @@ impl MemberControl {
 
         // After a panic, continue with the remaining components. The thread group records it.
         while threads::catch_panic(|| components.stop(&runtime)).is_err() {}
+        if let Some(member) = &member {
+            startup_log::log_peer_listeners(&member.urls, "stopped serving peer traffic");
+        }
         // The last commit or sync may have failed.
         if let Some(reason) = member.as_ref().and_then(|member| member.handle.stop_reason()) {
             self.lifecycle.set_stop_reason(reason);
@@ -108,11 +111,12 @@ impl MemberControl {
         components: &mut Components,
         runtime: &Runtime,
     ) -> Result<StartedMember, StartError> {
-        startup_log::log_config(&self.config);
         let budget = &self.budget;
         start_memory_thread(Arc::clone(budget))?;
         let insight = insight::new(&self.config);
         let mut options = runtime_options(&self.config, budget, insight.events.clone());
+        // The checks that follow report an unreadable directory.
+        startup_log::log_config(&self.config, preflight::has_wal(&options).unwrap_or(false));
         preflight::check_environment(&options)?;
 
         auto_tls::ensure_certificates(&mut self.config)
@@ -154,6 +158,7 @@ impl MemberControl {
         let member_runtime = components.member_runtime.insert(member_runtime);
         data_dir_lock.lock_new_directory();
         (self.on_phase)(StartupPhase::Booted);
+        startup_log::log_booted(member_runtime);
 
         let handle = member_runtime.handle();
         transport.attach(Arc::new(handle.clone()));
@@ -185,7 +190,7 @@ impl MemberControl {
         components.peer_server = Some(peer_server.serve_on(|task| transport.spawn_local(task))?);
         // From here on, health probes and metrics are served even without a quorum.
         components.client_server = Some(client_server.serve()?);
-        startup_log::log_listeners(config, member_runtime, &urls);
+        startup_log::log_listeners(config, &handle, &urls);
         Ok(StartedMember { handle, urls, accepts_clients })
     }
 
@@ -260,7 +265,7 @@ impl MemberControl {
         member.accepts_clients.send_replace(true);
         member.handle.start_lease_countdown();
         startup_log::warn_about_peer_urls(&self.config, member_runtime);
-        startup_log::log_ready(member_runtime, &member.urls);
+        startup_log::log_ready(&self.config, member_runtime, &member.urls);
         (self.on_phase)(StartupPhase::Ready { is_new });
         self.lifecycle.set_ready();
         Ok(())
@@ -284,14 +289,13 @@ impl MemberControl {
             ),
             None => mainstay_events::emit!(events, Stop, info, "shutting down"),
         }
-        tracing::info!(
-            name = %self.config.name,
-            "data-dir" = %self.config.data_dir.display(),
-            "closing etcd server"
-        );
+        startup_log::log_shutdown(&self.config, "closing etcd server");
 
         // Clients are still being served, and their requests are forwarded to the new leader.
         let was_leader_with_peers = handle.is_leader() && handle.membership().voters().len() > 1;
+        if !was_leader_with_peers {
+            startup_log::log_skipped_transfer(handle);
+        }
         let transfer = tokio::time::timeout(DRAIN_TIMEOUT, handle.transfer_leadership());
         if let Ok(Err(error)) = transfer.await {
             tracing::warn!(%error, "leadership transfer failed");

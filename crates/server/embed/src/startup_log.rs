@@ -1,10 +1,12 @@
-//! Startup log lines, using the messages and keys that etcd tooling expects.
+//! Log lines of startup and shutdown, using the messages and keys that etcd tooling expects.
 
 use std::time::Duration;
 
-use mainstay_config::{AutoCompactionConfig, Config, ConfigNotice, PEER_URL_DEFAULT, Url, number};
+use mainstay_config::{
+    AutoCompactionConfig, Config, ConfigNotice, FeatureGate, PEER_URL_DEFAULT, Url, number,
+};
 use mainstay_logging::json_strings;
-use mainstay_member_runtime::MemberRuntime;
+use mainstay_member_runtime::{MemberHandle, MemberRuntime};
 use mainstay_types::{DataDir, ETCD_VERSION};
 use tracing::{info, warn};
 
@@ -52,10 +54,12 @@ pub fn log_notices(notices: &[ConfigNotice]) {
 }
 
 /// Logs the full configuration, split over two lines.
-pub(crate) fn log_config(config: &Config) {
+pub(crate) fn log_config(config: &Config, is_initialized: bool) {
+    let format_duration = number::format_std_duration;
+    let wal_dir = config.wal_dir.as_deref().unwrap_or("".as_ref()).display();
     let (retention, mode) = match config.compaction.auto {
         AutoCompactionConfig::Off => ("0s".to_owned(), "periodic"),
-        AutoCompactionConfig::Periodic(age) => (number::format_std_duration(age), "periodic"),
+        AutoCompactionConfig::Periodic(age) => (format_duration(age), "periodic"),
         AutoCompactionConfig::Revision(revisions) => (revisions.to_string(), "revision"),
     };
     // Upstream prints -1 if the quota is disabled.
@@ -65,13 +69,16 @@ pub(crate) fn log_config(config: &Config) {
     info!(
         "etcd-version" = %ETCD_VERSION,
         "mainstay-version" = env!("CARGO_PKG_VERSION"),
+        "member-initialized" = is_initialized,
         name = %config.name,
         "data-dir" = %config.data_dir.display(),
-        "wal-dir" = %config.wal_dir.as_deref().unwrap_or("".as_ref()).display(),
+        "wal-dir" = %wal_dir,
+        "wal-dir-dedicated" = %wal_dir,
         "member-dir" = %DataDir::new(&config.data_dir).member.display(),
         "force-new-cluster" = config.force_new_cluster,
-        "heartbeat-interval" = %number::format_std_duration(config.heartbeat_interval),
-        "election-timeout" = %number::format_std_duration(config.election_timeout),
+        "heartbeat-interval" = %format_duration(config.heartbeat_interval),
+        "election-timeout" = %format_duration(config.election_timeout),
+        "initial-election-tick-advance" = config.initial_election_tick_advance,
         "snapshot-count" = config.snapshot_count,
         "max-wals" = config.max_wals,
         "max-snapshots" = config.max_snapshots,
@@ -82,6 +89,8 @@ pub(crate) fn log_config(config: &Config) {
         "listen-client-urls.json" = %urls_to_json(&config.listen_client_urls),
         "listen-client-http-urls.json" = %urls_to_json(&config.listen_client_http_urls),
         "listen-metrics-urls.json" = %urls_to_json(&config.listen_metrics_urls),
+        "cors.json" = %json_strings(&config.cors),
+        "host-whitelist.json" = %json_strings(&config.host_whitelist),
         "initial-cluster" = %config.initial_cluster,
         "initial-cluster-state" = %config.initial_cluster_state,
         "initial-cluster-token" = %config.initial_cluster_token,
@@ -91,14 +100,21 @@ pub(crate) fn log_config(config: &Config) {
         "max-concurrent-streams" = config.max_concurrent_streams,
         "pre-vote" = config.pre_vote,
         "feature-gates" = %config.gates,
+        "initial-corrupt-check" = config.gates.is_enabled(FeatureGate::InitialCorruptCheck),
+        "corrupt-check-time-interval" = %format_duration(config.corrupt_check_time),
+        "compact-check-time-interval" = %format_duration(config.compact_hash_check_time),
         "auto-compaction-mode" = mode,
         "auto-compaction-retention" = %retention,
+        "downgrade-check-interval" = %format_duration(config.downgrade_check_time),
+        "max-learners" = config.max_learners,
+        // As in upstream etcd, this stage is in force whatever the flag says.
+        "v2-deprecation" = "write-only",
         "starting an etcd server"
     );
     log_tuning_settings(config);
 }
 
-/// Logs the remaining settings separately, because a `tracing` event holds only 32 fields.
+/// Logs the settings that upstream etcd does not log.
 fn log_tuning_settings(config: &Config) {
     let format_duration = |duration: Duration| number::format_std_duration(duration);
     info!(
@@ -115,8 +131,6 @@ fn log_tuning_settings(config: &Config) {
         "grpc-keepalive-timeout" = %format_duration(config.keepalive.timeout),
         "client-cert-auth" = config.client_tls.requires_client_cert(),
         "peer-client-cert-auth" = config.peer_tls.requires_client_cert(),
-        "cors.json" = %json_strings(&config.cors),
-        "host-whitelist.json" = %json_strings(&config.host_whitelist),
         "unsafe-no-fsync" = config.system.no_fsync,
         "tuning of this member"
     );
@@ -126,19 +140,46 @@ fn urls_to_json(urls: &[Url]) -> String {
     json_strings(urls.iter().map(Url::as_str))
 }
 
-/// Logs the member's identity and listen addresses. Clients are not yet accepted at this point.
-pub(crate) fn log_listeners(
-    config: &Config,
-    member_runtime: &MemberRuntime,
-    bound_urls: &BoundUrls,
-) {
-    let identity = member_runtime.handle().identity();
-    tracing::info!(
+/// Logs the member's identity and cluster version, once its data has been loaded.
+pub(crate) fn log_booted(member_runtime: &MemberRuntime) {
+    let handle = member_runtime.handle();
+    let identity = handle.identity();
+    info!(
         "cluster-id" = %identity.cluster,
         "local-member-id" = %identity.member,
         "{} local member",
         if member_runtime.is_new() { "starting" } else { "restarting" }
     );
+
+    let version = handle.membership().version();
+    let version = version.map(|version| format!("{}.{}", version.major, version.minor));
+    // The applier logs the version of a new member.
+    if let Some(version) = &version
+        && !member_runtime.is_new()
+    {
+        info!("cluster-version" = version, "enabled capabilities for version");
+    }
+    info!(
+        "local-member-id" = %identity.member,
+        "local-server-version" = %ETCD_VERSION,
+        "cluster-id" = %identity.cluster,
+        "cluster-version" = version.as_deref().unwrap_or("to_be_decided"),
+        "starting etcd server"
+    );
+}
+
+/// Logs `message` for each peer listener.
+pub(crate) fn log_peer_listeners(bound_urls: &BoundUrls, message: &str) {
+    for url in &bound_urls.peers {
+        let (_, address) = url.split_once("://").unwrap_or(("http", url));
+        info!(address, "{message}");
+    }
+}
+
+/// Logs the listen addresses. Clients are not yet accepted at this point.
+pub(crate) fn log_listeners(config: &Config, handle: &MemberHandle, bound_urls: &BoundUrls) {
+    let identity = handle.identity();
+    log_peer_listeners(bound_urls, "serving peer traffic");
     tracing::info!(
         "local-member-id" = %identity.member,
         "initial-advertise-peer-urls.json" = %urls_to_json(&config.initial_advertise_peer_urls),
@@ -186,10 +227,12 @@ pub(crate) fn warn_about_peer_urls(config: &Config, member_runtime: &MemberRunti
 }
 
 /// Logs the readiness messages that external tools wait for.
-pub(crate) fn log_ready(member_runtime: &MemberRuntime, bound_urls: &BoundUrls) {
+pub(crate) fn log_ready(config: &Config, member_runtime: &MemberRuntime, bound_urls: &BoundUrls) {
     let identity = member_runtime.handle().identity();
+    let client_urls = url_strings(&config.advertise_client_urls).join(" ");
     tracing::info!(
         "local-member-id" = %identity.member,
+        "local-member-attributes" = format!("{{Name:{} ClientURLs:[{client_urls}]}}", config.name),
         "cluster-id" = %identity.cluster,
         "new-member" = member_runtime.is_new(),
         "published local member to cluster through raft"
@@ -200,6 +243,7 @@ pub(crate) fn log_ready(member_runtime: &MemberRuntime, bound_urls: &BoundUrls) 
         info,
         "ready to serve client requests"
     );
+    info!(service = "", status = "SERVING", "grpc service status changed");
 
     for url in &bound_urls.clients {
         // Tools search for "serving client traffic", which both upstream messages start with.
@@ -212,4 +256,29 @@ pub(crate) fn log_ready(member_runtime: &MemberRuntime, bound_urls: &BoundUrls) 
             if is_secure { "securely" } else { "insecurely; this is strongly discouraged!" }
         );
     }
+}
+
+/// Logs `message`, which marks the beginning or the end of a shutdown.
+pub fn log_shutdown(config: &Config, message: &str) {
+    info!(
+        name = %config.name,
+        "data-dir" = %config.data_dir.display(),
+        "advertise-peer-urls.json" = %urls_to_json(&config.initial_advertise_peer_urls),
+        "advertise-client-urls.json" = %urls_to_json(&config.advertise_client_urls),
+        "{message}"
+    );
+}
+
+/// Logs why a member that is shutting down has no leadership to transfer.
+pub(crate) fn log_skipped_transfer(handle: &MemberHandle) {
+    let message = if handle.is_leader() {
+        "skipped leadership transfer for single voting member cluster"
+    } else {
+        "skipped leadership transfer; local server is not leader"
+    };
+    info!(
+        "local-member-id" = %handle.identity().member,
+        "current-leader-member-id" = %handle.raft_status().leader,
+        "{message}"
+    );
 }

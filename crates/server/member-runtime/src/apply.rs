@@ -392,7 +392,7 @@ impl Applier {
         if effects.membership_changed {
             let old_membership = shared.published.publish_membership(&self.state_machine);
             changes::log_cluster_version_change(
-                &shared.options.events,
+                shared,
                 old_membership.version(),
                 self.state_machine.membership().version(),
             );
@@ -457,7 +457,10 @@ impl Applier {
                 shared.options.events,
                 Membership(member.id),
                 info,
+                "cluster-id" = %shared.identity.cluster,
+                "local-member-id" = %shared.identity.member,
                 "added-peer-id" = %member.id,
+                "added-peer-peer-urls.json" = %serde_json::json!(member.peer_urls),
                 "added-peer-is-learner" = member.is_learner,
                 "added member"
             ),
@@ -608,8 +611,9 @@ impl Applier {
         let mut on_progress = warn_while_loading(&*shared.disk, &db_path, &shared.options.memory);
         let install_result = self.state_machine.install_snapshot(&db_path, &mut on_progress);
         shared.stats.snapshots_applying.dec();
-        fail_point!("applyAfterOpenSnapshot");
         install_result.map_err(|error| SnapshotInstallError::Load { db_path, error })?;
+        tracing::debug!("applySnapshot: opened snapshot backend");
+        fail_point!("applyAfterOpenSnapshot");
 
         complete_membership(&mut self.state_machine, Some(snapshot), &[])?;
 

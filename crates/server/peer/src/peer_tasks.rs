@@ -29,7 +29,7 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
                     tracing::info!(
                         "local-member-id" = %local_id,
                         "updated-remote-peer-id" = %id,
-                        "updated-remote-peer-urls" = urls.join(","),
+                        "updated-remote-peer-urls.json" = %serde_json::json!(urls),
                         "updated remote peer"
                     );
                 }
@@ -41,7 +41,7 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
                 tracing::info!(
                     "local-member-id" = %local_id,
                     "remote-peer-id" = %id,
-                    "remote-peer-urls" = urls.join(","),
+                    "remote-peer-urls.json" = %serde_json::json!(urls),
                     "added remote peer"
                 );
                 peer
@@ -93,7 +93,7 @@ pub(crate) fn add_unknown_sender(shared: &Arc<TransportState>, member: MemberId,
     tracing::info!(
         "local-member-id" = %shared.member_id(),
         "remote-peer-id" = %member,
-        "remote-peer-urls" = urls.join(","),
+        "remote-peer-urls.json" = %serde_json::json!(urls),
         "added new remote peer"
     );
 }

@@ -14,7 +14,7 @@ pub enum TargetVersionError {
     #[error("wrong target version format, expected \"X.Y\", got {0:?}")]
     Format(String),
     /// The major or minor version is not a number.
-    #[error("failed to parse target version: {0}")]
+    #[error("failed to parse target version: strconv.ParseInt: parsing {0:?}: invalid syntax")]
     Number(String),
     /// The target version is below 3.5.
     #[error("target version \"{}.{}\" not supported. Minimal \"3.5\"", .0.major, .0.minor)]
@@ -40,7 +40,7 @@ pub fn parse_target_version(text: &str) -> Result<Version, TargetVersionError> {
         let has_only_digits = text.bytes().all(|byte| byte.is_ascii_digit());
         match text.parse::<i64>() {
             Ok(number) if has_only_digits => Ok(number.unsigned_abs()),
-            _ => Err(TargetVersionError::Number(format!("{text:?}"))),
+            _ => Err(TargetVersionError::Number(text.to_owned())),
         }
     };
 

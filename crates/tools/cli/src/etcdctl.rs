@@ -801,8 +801,10 @@ pub struct MakeMirrorArgs {
 #[derive(Debug, Subcommand)]
 pub enum CheckCommand {
     /// Check whether the cluster is fast enough for a load.
+    #[command(mut_arg("prefix", |flag| flag.default_value("/etcdctl-check-perf/")))]
     Perf(CheckLoadArgs),
     /// Measure the memory usage for a given number of keys.
+    #[command(mut_arg("prefix", |flag| flag.default_value("/etcdctl-check-datascale/")))]
     Datascale(CheckLoadArgs),
 }
 
@@ -812,9 +814,9 @@ pub struct CheckLoadArgs {
     /// Size of the load: s(mall), m(edium), l(arge) or xl (xLarge).
     #[arg(long, value_name = "SIZE", default_value = "s")]
     pub load: String,
-    /// Prefix of the keys (default /etcdctl-check-perf/ or /etcdctl-check-datascale/).
-    #[arg(long, value_name = "KEY")]
-    pub prefix: Option<OsString>,
+    /// Prefix of the keys.
+    #[arg(long, value_name = "KEY", required = false)]
+    pub prefix: OsString,
     /// Compact afterward.
     #[arg(long)]
     pub auto_compact: bool,

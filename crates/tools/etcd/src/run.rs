@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_config::Config;
-use mainstay_embed::binaries::{StartupPhase, shutdown_before_exit, start_with_observer};
+use mainstay_embed::binaries::{
+    StartupPhase, log_shutdown, shutdown_before_exit, start_with_observer,
+};
 use mainstay_embed::{Etcd, StartError, StopCause};
 use mainstay_env_os::{StopSignals, threads};
 use signal_hook::consts::SIGINT;
@@ -78,7 +80,7 @@ async fn stop_on_signal(etcd: Etcd, config: &Config, signal: i32) -> anyhow::Res
     start_shutdown_watchdog(1, signal_name.to_owned());
     shutdown_before_exit(etcd, Some(signal_name)).await;
 
-    tracing::info!(name = %config.name, "data-dir" = %config.data_dir.display(), "closed etcd server");
+    log_shutdown(config, "closed etcd server");
     Ok(exit_with_signal(signal)?)
 }
 

@@ -76,7 +76,7 @@ pub(crate) async fn run_check_perf(
     session: &Session,
     args: &CheckLoadArgs,
 ) -> Result<(), EtcdctlError> {
-    let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-perf/".as_ref());
+    let prefix = args.prefix.as_os_str();
     let (workload, clients) = prepare_load_check(session, args, prefix, "'").await?;
 
     let start_time = Instant::now();
@@ -143,7 +143,7 @@ pub(crate) async fn run_check_data_scale(
     session: &Session,
     args: &CheckLoadArgs,
 ) -> Result<(), EtcdctlError> {
-    let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-datascale/".as_ref());
+    let prefix = args.prefix.as_os_str();
     let (workload, clients) = prepare_load_check(session, args, prefix, "").await?;
     let memory_before = fetch_resident_bytes(session, "before").await?;
 

@@ -173,6 +173,7 @@ impl BackendCluster {
         for member in &members {
             let mut task = member.task.borrow_mut();
             if task.is_none() {
+                tracing::info!(endpoint = member.endpoint, "added an endpoint");
                 let connection_loop =
                     keep_connected(Rc::clone(member), self.options.clone(), self.keepalive_pings);
                 *task = Some(spawn_local(connection_loop).abort_handle());
@@ -181,6 +182,7 @@ impl BackendCluster {
 
         for old_member in self.members.replace(members) {
             if !endpoints.contains(&old_member.endpoint) {
+                tracing::info!(endpoint = old_member.endpoint, "removed an endpoint");
                 old_member.disconnect();
             }
         }

@@ -83,6 +83,7 @@ impl ProxyMetrics {
             handled_samples,
         );
         mainstay_connections::add_limit_metrics(&mut table, budget);
+        mainstay_metrics::process::report(&mut table);
         table.into_text()
     }
 }

@@ -7,7 +7,6 @@ use super::HttpEndpoints;
 use super::request::HttpRequest;
 use super::response::{ok_response, reject_unless_get};
 use crate::grpc::ResponseBody;
-use crate::metrics::process;
 
 pub(super) fn handle(http: &HttpEndpoints, request: &HttpRequest) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
@@ -15,7 +14,7 @@ pub(super) fn handle(http: &HttpEndpoints, request: &HttpRequest) -> Response<Re
     }
 
     let cmdline: Vec<String> = std::env::args().collect();
-    let resident_bytes = process::read_stats().map_or(0, |process| process.resident_bytes);
+    let resident_bytes = mainstay_metrics::process::resident_bytes();
 
     let raft_status = http.member.raft_status();
     let member_id = http.member.identity().member.to_string();
@@ -35,7 +34,7 @@ pub(super) fn handle(http: &HttpEndpoints, request: &HttpRequest) -> Response<Re
 
     let vars = [
         ("cmdline", json!(cmdline)),
-        ("file_descriptor_limit", json!(process::fd_limit())),
+        ("file_descriptor_limit", json!(mainstay_env_os::descriptor_limit())),
         ("memstats", json!({ "Sys": resident_bytes })),
         ("raft.status", raft_json),
     ];

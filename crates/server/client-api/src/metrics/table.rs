@@ -18,8 +18,8 @@ use mainstay_proto::etcdserverpb::{self as pb, AlarmMember};
 use mainstay_tls::{TlsExpiryTracker, TlsFileExpiry};
 use mainstay_types::{ETCD_VERSION, MemberId};
 
+use super::MetricsRegistry;
 use super::grpc::MethodCounters;
-use super::{MetricsRegistry, process};
 use crate::authz::Authorized;
 use crate::local_member::LocalMember;
 
@@ -50,7 +50,7 @@ pub(super) fn collect_families(
     report_client_traffic(&mut table, registry);
     peers::report_peers(&mut table, member, &registry.network);
     report_certificates(&mut table, &registry.expiry);
-    report_process(&mut table);
+    mainstay_metrics::process::report(&mut table);
     table
 }
 
@@ -600,52 +600,4 @@ fn merge_handling_durations(
         sum += histogram.sum();
     }
     Some(MetricSample::Buckets { labels, bounds: first_histogram.bounds().to_vec(), counts, sum })
-}
-
-fn report_process(table: &mut MetricsTable) {
-    let fd_limit = process::fd_limit() as f64;
-    table.gauge("os_fd_limit", "Maximum number of open file descriptors.", fd_limit);
-    table.gauge("process_max_fds", "Maximum number of open file descriptors.", fd_limit);
-
-    let Some(stats) = process::read_stats() else { return };
-    table.gauge("os_fd_used", "Number of open file descriptors.", stats.open_fds as f64);
-    table.gauge("process_open_fds", "Number of open file descriptors.", stats.open_fds as f64);
-
-    let cpu_sample = MetricSample::Value(Vec::new(), stats.cpu_seconds);
-    table.add(
-        Type::Counter,
-        "process_cpu_seconds_total",
-        "User and system CPU time in seconds.",
-        vec![cpu_sample],
-    );
-    table.gauge(
-        "process_resident_memory_bytes",
-        "Resident memory in bytes.",
-        stats.resident_bytes as f64,
-    );
-    table.gauge(
-        "process_virtual_memory_bytes",
-        "Virtual memory in bytes.",
-        stats.virtual_bytes as f64,
-    );
-    table.gauge(
-        "process_virtual_memory_max_bytes",
-        "Maximum virtual memory in bytes.",
-        stats.virtual_bytes_max,
-    );
-    table.gauge(
-        "process_start_time_seconds",
-        "When the process started, in unix seconds.",
-        stats.start_seconds,
-    );
-    table.counter(
-        "process_network_receive_bytes_total",
-        "Bytes received over the network.",
-        stats.received_bytes,
-    );
-    table.counter(
-        "process_network_transmit_bytes_total",
-        "Bytes sent over the network.",
-        stats.transmitted_bytes,
-    );
 }

@@ -13,7 +13,7 @@ use mainstay_connections::{
     Http2Keepalive, InFlightCount, ListenerKind, LocalTask, RaftHttpHandler, ServerListener,
     ShutdownSignal, ShutdownTrigger,
 };
-use mainstay_env_os::threads;
+use mainstay_env_os::{descriptor_limit, threads};
 use mainstay_insight::InsightCollector;
 use mainstay_limits::Limit;
 use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
@@ -34,7 +34,7 @@ use crate::gateway::Gateway;
 use crate::http::{HttpAccessPolicy, HttpEndpoints};
 use crate::local_member::LocalMember;
 use crate::metrics::grpc::GrpcCounters;
-use crate::metrics::{FeatureGateStatus, MetricsRegistry, process};
+use crate::metrics::{FeatureGateStatus, MetricsRegistry};
 use crate::services::Services;
 use crate::v2::V2Api;
 
@@ -505,7 +505,7 @@ impl ApiServer {
             return max_connections;
         }
 
-        let fd_limit = process::fd_limit();
+        let fd_limit = descriptor_limit();
         let peer_fds = limits::max_peer_connections(fd_limit);
         let is_peer_only =
             self.listeners.iter().all(|listener| listener.kind == ListenerKind::Peer);
@@ -531,7 +531,7 @@ impl ApiServer {
         if !self.listeners.iter().any(|listener| listener.kind == ListenerKind::Metrics) {
             return 0;
         }
-        let limit = (process::fd_limit() / 64).clamp(METRICS_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
+        let limit = (descriptor_limit() / 64).clamp(METRICS_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
         usize::try_from(limit).unwrap_or(usize::MAX)
     }
 }

@@ -5,6 +5,8 @@ use mainstay_events::EventSink;
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_types::{MemberId, Version};
 
+use crate::shared::Shared;
+
 /// Logs the alarms that an entry has raised or disarmed.
 pub(super) fn log_alarm_changes(events: &EventSink, old_alarms: &Alarms, new_alarms: &Alarms) {
     let old_alarms = old_alarms.list(AlarmType::None as i32);
@@ -32,21 +34,33 @@ pub(super) fn log_alarm_changes(events: &EventSink, old_alarms: &Alarms, new_ala
 
 /// Logs the cluster version if it was set or changed.
 pub(super) fn log_cluster_version_change(
-    events: &EventSink,
+    shared: &Shared,
     old_version: Option<Version>,
     new_version: Option<Version>,
 ) {
     let format_version = |version: Version| format!("{}.{}", version.major, version.minor);
-    match (old_version.map(format_version), new_version.map(format_version)) {
-        (None, Some(to)) => tracing::info!("cluster-version" = to, "set initial cluster version"),
-        (Some(from), Some(to)) if from != to => mainstay_events::emit!(
-            events,
+    let Some(to) = new_version.map(format_version) else { return };
+    match old_version.map(format_version) {
+        Some(from) if from == to => return,
+        Some(from) => mainstay_events::emit!(
+            shared.options.events,
             Membership,
             info,
+            "cluster-id" = %shared.identity.cluster,
+            "local-member-id" = %shared.identity.member,
             from = from,
             to = to,
             "updated cluster version"
         ),
-        _ => {}
+        None => tracing::info!(
+            "cluster-id" = %shared.identity.cluster,
+            "local-member-id" = %shared.identity.member,
+            "cluster-version" = to,
+            "set initial cluster version"
+        ),
     }
+
+    // Scripts wait for either of these. Upstream logs the second only on the leader.
+    tracing::info!("cluster-version" = to, "enabled capabilities for version");
+    tracing::info!("cluster-version" = to, "cluster version is updated");
 }

@@ -9,7 +9,7 @@ use crate::shared::Shared;
 #[derive(Default)]
 pub(super) struct LeadershipLog {
     last_role: Option<(Role, Term)>,
-    last_leader: (MemberId, Term),
+    last_leader: MemberId,
 }
 
 impl LeadershipLog {
@@ -49,14 +49,14 @@ impl LeadershipLog {
 
     /// Logs a new leader, or the loss of the leader if `leader` is [`MemberId::NONE`].
     pub(super) fn log_leader(&mut self, local_id: MemberId, leader: MemberId, term: Term) {
-        let (old_leader, old_term) = std::mem::replace(&mut self.last_leader, (leader, term));
+        let old_leader = std::mem::replace(&mut self.last_leader, leader);
         if leader == MemberId::NONE {
             tracing::info!("raft.node: {local_id} lost leader {old_leader} at term {term}");
         } else if old_leader == MemberId::NONE {
             tracing::info!("raft.node: {local_id} elected leader {leader} at term {term}");
         } else {
             tracing::info!(
-                "raft.node: {local_id} changed leader from {old_leader} to {leader} at term {term} (was {old_term})"
+                "raft.node: {local_id} changed leader from {old_leader} to {leader} at term {term}"
             );
         }
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_apply::ApplyReply;
+use mainstay_failpoints::fail_value;
 use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_raft::{ConfChange, ConfChangeKind, Message, MessageKind, PeerStatus};
@@ -22,6 +23,7 @@ use crate::replies::pending_proposals::PendingProposalGuard;
 use crate::request::{RequestError, to_request_error};
 use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 use crate::storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
+use crate::threads::stop::StopReason;
 
 impl MemberHandle {
     /// Accepts a message from a peer without blocking. If the inbox is full, the message is dropped
@@ -43,6 +45,10 @@ impl MemberHandle {
     /// # Errors
     /// Fails in the same cases as [`MemberHandle::receive`].
     pub fn enqueue_message(&self, message: Message) -> Result<(), RequestError> {
+        if fail_value!("mainstayDropRaftMessages").is_some() {
+            return Ok(());
+        }
+
         let is_snapshot = message.kind == MessageKind::Snap;
         let db_claim = if is_snapshot { Some(self.claim_snapshot_db(&message)?) } else { None };
 
@@ -214,6 +220,49 @@ impl MemberHandle {
         }
     }
 
+    /// Removes a member like [`MemberHandle::change_membership`]. A leader first transfers its
+    /// leadership, as it does before a shutdown, so that writes need not wait for an election
+    /// timeout. It is removed even if the transfer fails.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`MemberHandle::change_membership`].
+    pub async fn remove_member(&self, id: MemberId) -> Result<Vec<Member>, RequestError> {
+        if self.raft_status().leader == id {
+            // Raft abandons a transfer after one election timeout, and the election may take another.
+            let timeout = 2 * self.shared.options.election_timeout;
+            let result = tokio::time::timeout(timeout, self.replace_leader(id)).await;
+            if let Err(error) = result.unwrap_or(Err(RequestError::LeaderTransferTimeout)) {
+                tracing::warn!(%error, "leadership transfer failed");
+            }
+        }
+
+        let change = MembershipChange::Remove(id);
+        tokio::select! {
+            biased;
+            // A removed follower may learn of its removal from a peer, and never apply the entry.
+            StopReason::Removed = self.stopped(), if id == self.shared.identity.member => {
+                Ok(self.membership().members().filter(|member| member.id != id).cloned().collect())
+            }
+            result = self.change_membership(&change) => result,
+        }
+    }
+
+    /// Moves the leadership away from `leader`, which may run upstream etcd.
+    async fn replace_leader(&self, leader: MemberId) -> Result<(), RequestError> {
+        let local_id = self.shared.identity.member;
+        if leader == local_id {
+            self.transfer_leadership().await?;
+            // An upstream leader discards membership changes until it has applied the entries of
+            // earlier terms, which it may first have to commit.
+            self.read_barrier().await?;
+            return Ok(());
+        }
+
+        // Catch up first, because writes wait during the transfer.
+        self.read_barrier().await?;
+        self.move_leader(local_id).await
+    }
+
     /// Returns the replication progress of each member. The list is empty unless this is the
     /// leader.
     ///
@@ -231,11 +280,14 @@ impl MemberHandle {
     /// Returns `LeaderTransferTimeout` if that does not happen within the request timeout.
     pub async fn move_leader(&self, transferee: MemberId) -> Result<(), RequestError> {
         let local_id = self.shared.identity.member;
+        let old_leader = self.raft_status().leader;
+        let start = self.shared.clock.now();
         mainstay_events::emit!(
             self.shared.options.events,
             Handover(transferee),
             info,
             "local-member-id" = %local_id,
+            "current-leader-member-id" = %old_leader,
             "transferee-member-id" = %transferee,
             "leadership transfer starting"
         );
@@ -258,7 +310,9 @@ impl MemberHandle {
 
         tracing::info!(
             "local-member-id" = %local_id,
-            "transferee-member-id" = %transferee,
+            "old-leader-member-id" = %old_leader,
+            "new-leader-member-id" = %transferee,
+            took = ?self.shared.clock.now().saturating_sub(start),
             "leadership transfer finished"
         );
         Ok(())

@@ -138,12 +138,18 @@ impl VersionMonitor {
     }
 
     fn propose_version(&self, term: Term, previous: Option<Version>, version: Version) {
+        let format_version = |version: Version| format!("{}.{}", version.major, version.minor);
+        let to = format_version(version);
         match previous {
             None => {
-                tracing::info!("cluster-version" = %version, "setting up initial cluster version")
+                tracing::info!(
+                    "cluster-version" = to,
+                    "setting up initial cluster version using v3 API"
+                );
             }
             Some(previous) => {
-                tracing::info!(from = %previous, to = %version, "updating cluster version");
+                let from = format_version(previous);
+                tracing::info!(from, to, "updating cluster version using v3 API");
             }
         }
 

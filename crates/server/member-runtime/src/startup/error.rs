@@ -46,10 +46,12 @@ pub enum BootError {
     /// The database file is missing.
     #[error("database file ({}) of the backend is missing", .0.display())]
     DbMissing(PathBuf),
-    /// The database is older than the snapshot at which the log begins.
+    /// The database is older than the snapshot at which the log begins, and no `.snap.db` file
+    /// replaces it. The message ends with upstream's, which runbooks search for.
     #[error(
         "{} holds everything up to log entry {applied_index}, but the log begins after the \
-         snapshot at {snapshot_index}: the database is older than its log",
+         snapshot at {snapshot_index}: the database is older than its log; failed to find \
+         database snapshot file (snap: snapshot file doesn't exist)",
         db_path.display()
     )]
     DbOutdated {
@@ -60,10 +62,11 @@ pub enum BootError {
         /// Index of the snapshot from which the log continues.
         snapshot_index: Index,
     },
-    /// The log ends before the database's applied index.
+    /// The log ends before the database's applied index. The text in parentheses is etcd's.
     #[error(
         "{} holds everything up to log entry {applied_index}, but the log ends at {last_index}: \
-         the log was truncated or belongs to another member",
+         the log was truncated or belongs to another member (adjusted commit index is ahead of the \
+         last WAL entry)",
         db_path.display()
     )]
     LogTruncated {

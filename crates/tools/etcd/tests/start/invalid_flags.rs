@@ -1,5 +1,4 @@
-//! Invalid command lines. The messages and exit codes match upstream for every flag that
-//! etcd 3.5.16 has.
+//! Invalid command lines. The messages and exit codes match upstream's.
 
 use std::process::Command;
 
@@ -10,7 +9,7 @@ use super::process::{ProcessOutput, TestDir, ephemeral_port_flags, etcd_command,
 /// The arguments, the expected exit code, and a substring expected in standard error.
 type RejectionCase = (&'static [&'static str], i32, &'static str);
 
-/// Errors that have the same message in etcd 3.5.16 and 3.7.
+/// Errors that have the same message in upstream etcd.
 const UPSTREAM_CASES: &[RejectionCase] = &[
     (&["--no-such-flag"], 2, "flag provided but not defined: -no-such-flag"),
     (&["-no-such-flag=1"], 2, "flag provided but not defined: -no-such-flag"),

@@ -227,7 +227,7 @@ fn migrate_rejects_downgrade_with_newer_wal_entries_unless_forced() {
     assert!(message.contains("WAL contains newer entries"), "{message}");
 
     let output = run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.6 --force");
-    assert!(output.stderr.contains("trying with force"), "{}", output.stderr);
+    assert!(output.stderr.contains("forcefully set storage version"), "{}", output.stderr);
     assert!(run_etcdutl(&dir, "dump-db iterate-bucket $D meta").expect_success().contains("3.6.0"));
 }
 

@@ -2,24 +2,79 @@
 
 use std::fs;
 
-pub(crate) use mainstay_env_os::descriptor_limit as fd_limit;
 use rustix::process::{Resource, getrlimit};
+
+use crate::table::{MetricSample, MetricsTable, Type};
 
 /// Values from `/proc/self`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct ProcessStats {
-    pub(crate) cpu_seconds: f64,
-    pub(crate) resident_bytes: u64,
-    pub(crate) virtual_bytes: u64,
-    pub(crate) virtual_bytes_max: f64,
-    pub(crate) open_fds: u64,
-    pub(crate) start_seconds: f64,
-    pub(crate) received_bytes: u64,
-    pub(crate) transmitted_bytes: u64,
+struct ProcessStats {
+    cpu_seconds: f64,
+    resident_bytes: u64,
+    virtual_bytes: u64,
+    virtual_bytes_max: f64,
+    open_fds: u64,
+    start_seconds: f64,
+    received_bytes: u64,
+    transmitted_bytes: u64,
+}
+
+/// Adds the `process_*` and `os_fd_*` metrics to `table`.
+pub fn report(table: &mut MetricsTable) {
+    let fd_limit = mainstay_env_os::descriptor_limit() as f64;
+    table.gauge("os_fd_limit", "Maximum number of open file descriptors.", fd_limit);
+    table.gauge("process_max_fds", "Maximum number of open file descriptors.", fd_limit);
+
+    let Some(stats) = read_stats() else { return };
+    table.gauge("os_fd_used", "Number of open file descriptors.", stats.open_fds as f64);
+    table.gauge("process_open_fds", "Number of open file descriptors.", stats.open_fds as f64);
+
+    let cpu_sample = MetricSample::Value(Vec::new(), stats.cpu_seconds);
+    table.add(
+        Type::Counter,
+        "process_cpu_seconds_total",
+        "User and system CPU time in seconds.",
+        vec![cpu_sample],
+    );
+    table.gauge(
+        "process_resident_memory_bytes",
+        "Resident memory in bytes.",
+        stats.resident_bytes as f64,
+    );
+    table.gauge(
+        "process_virtual_memory_bytes",
+        "Virtual memory in bytes.",
+        stats.virtual_bytes as f64,
+    );
+    table.gauge(
+        "process_virtual_memory_max_bytes",
+        "Maximum virtual memory in bytes.",
+        stats.virtual_bytes_max,
+    );
+    table.gauge(
+        "process_start_time_seconds",
+        "When the process started, in unix seconds.",
+        stats.start_seconds,
+    );
+    table.counter(
+        "process_network_receive_bytes_total",
+        "Bytes received over the network.",
+        stats.received_bytes,
+    );
+    table.counter(
+        "process_network_transmit_bytes_total",
+        "Bytes sent over the network.",
+        stats.transmitted_bytes,
+    );
+}
+
+/// Returns the resident memory of this process, or 0 on systems without `/proc`.
+pub fn resident_bytes() -> u64 {
+    read_stats().map_or(0, |stats| stats.resident_bytes)
 }
 
 /// Reads the statistics of this process. Returns `None` on systems without `/proc`.
-pub(crate) fn read_stats() -> Option<ProcessStats> {
+fn read_stats() -> Option<ProcessStats> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
 
@@ -82,7 +137,7 @@ mod tests {
     #[test]
     fn process_stats_report_open_fds_memory_and_start_time() {
         let stats = super::read_stats().expect("Linux has /proc");
-        assert!(stats.open_fds > 0 && stats.open_fds <= super::fd_limit());
+        assert!(stats.open_fds > 0 && stats.open_fds <= mainstay_env_os::descriptor_limit());
         assert!(stats.resident_bytes > 0);
         assert!(stats.start_seconds > 1e9);
     }
