@@ -1,4 +1,5 @@
 //! Checks that Mainstay logs the upstream messages that alerts and runbooks search for.
+//! `surface` compares those of startup, elections and shutdown.
 
 use mainstay_interop::EtcdKind;
 use mainstay_interop::cluster::{ClusterSpec, ProcessCluster};
@@ -11,7 +12,7 @@ fn wait_for_log(cluster: &ProcessCluster, index: usize, message: &str) {
 }
 
 #[test]
-fn log_messages_for_elections_alarms_and_slow_reads_match_upstream() {
+fn log_messages_for_alarms_lost_quorum_and_slow_reads_match_upstream() {
     let cluster_spec = ClusterSpec::new("log-texts", &[EtcdKind::Mainstay; 2])
         .flag("--quota-backend-bytes=1000000");
     let mut cluster = cluster_spec.start();
@@ -19,12 +20,6 @@ fn log_messages_for_elections_alarms_and_slow_reads_match_upstream() {
     let leader = cluster.wait_for_leader();
     let follower = 1 - leader;
     let leader_id = cluster.nodes[leader].id;
-    wait_for_log(&cluster, leader, &format!("{leader_id:x} is starting a new election at term "));
-    for role in ["follower", "pre-candidate", "candidate", "leader"] {
-        wait_for_log(&cluster, leader, &format!("{leader_id:x} became {role} at term "));
-    }
-    wait_for_log(&cluster, follower, "\"starting local member");
-    wait_for_log(&cluster, follower, "set initial cluster version");
 
     let put =
         pb::PutRequest { key: "k".into(), value: vec![0; 1_000_000].into(), ..Default::default() };
