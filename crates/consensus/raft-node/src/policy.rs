@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mainstay_raft::RaftConfig;
 use mainstay_types::{Index, MemberId, limits};
 
-/// Number of applied entries between compactions of the in-memory log (etcd 3.7).
+/// Maximum number of applied entries between compactions of the in-memory log (etcd 3.7).
 const COMPACTION_INTERVAL_ENTRIES: u64 = 100;
 
 /// The configuration of a Raft node. A tick is one heartbeat interval.
@@ -140,7 +140,9 @@ impl SnapshotPolicy {
 
     /// If compaction is due, records it as done and returns the index to compact up to.
     pub(crate) fn poll_compaction(&mut self, applied_index: Index) -> Option<Index> {
-        if applied_index.0 < self.last_compaction.0 + COMPACTION_INTERVAL_ENTRIES
+        // As in etcd, compactions are at least as frequent as snapshots.
+        let interval_entries = COMPACTION_INTERVAL_ENTRIES.min(self.snapshot_count);
+        if applied_index.0 < self.last_compaction.0 + interval_entries
             || !self.compaction_pauses.is_empty()
         {
             return None;

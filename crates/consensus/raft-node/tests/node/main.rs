@@ -3,6 +3,7 @@
 mod acknowledgments;
 mod cluster;
 mod forged_messages;
+mod new_leader;
 
 use bytes::Bytes;
 use mainstay_raft::{
@@ -143,6 +144,22 @@ fn snapshots_are_taken_one_at_a_time_at_configured_interval() {
     );
     let status = member.status();
     assert!(status.first > Index(250) && status.last.0 - status.first.0 >= 5, "{status:?}");
+}
+
+#[test]
+fn log_is_compacted_at_least_as_often_as_snapshots_are_taken() {
+    let mut member = new_leader(|config| {
+        config.snapshot_count = 10;
+        config.catchup_entries = 5;
+    });
+
+    for id in 0..30 {
+        member.feed(RaftInput::Propose { id, data: payload("x") });
+        persist_and_apply(&mut member);
+    }
+
+    let status = member.status();
+    assert!(status.last.0 - status.first.0 < 15, "{status:?}");
 }
 
 /// Returns a leader that has received proposal 99 while too many entries were unapplied.
