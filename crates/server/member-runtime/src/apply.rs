@@ -612,7 +612,7 @@ impl Applier {
         let install_result = self.state_machine.install_snapshot(&db_path, &mut on_progress);
         shared.stats.snapshots_applying.dec();
         install_result.map_err(|error| SnapshotInstallError::Load { db_path, error })?;
-        tracing::debug!("applySnapshot: opened snapshot backend");
+        tracing::info!("applySnapshot: opened snapshot backend");
         fail_point!("applyAfterOpenSnapshot");
 
         complete_membership(&mut self.state_machine, Some(snapshot), &[])?;

@@ -760,6 +760,7 @@ fn finish_snapshot_install(
         return Ok(());
     }
 
+    tracing::info!("snapshot-index" = snapshot.index.0, "Recovering from snapshot backend");
     let mut on_progress = warn_while_loading(&**disk, &received_path, &options.memory);
     state_machine.install_snapshot(&received_path, &mut on_progress)?;
     tracing::info!(
