@@ -268,7 +268,9 @@ impl Backend {
     /// # Panics
     /// Panics if batches are appended out of log or revision order.
     pub fn append(&self, batch: Batch) {
-        fail_point!("beforeWritebackBuf");
+        if !batch.is_empty() {
+            fail_point!("beforeWritebackBuf");
+        }
         let memory_bytes = batch.memory_bytes();
         let growth_bytes = batch.growth_bytes();
 
