@@ -162,6 +162,11 @@ impl<'a> SuiteRunner<'a> {
 
         let mut command = self.command(&sandbox);
         command.arg(VERBOSE_FLAG).arg(go::run_flag(unit));
+        for variable in self.suite.variables {
+            if pattern::matches_any(variable.units, unit) {
+                command.env(variable.name, variable.value);
+            }
+        }
         let status = command.stdout(log.try_clone()?).stderr(log).status()?;
 
         let output = String::from_utf8_lossy(&fs::read(&log_path)?).into_owned();
@@ -184,7 +189,6 @@ impl<'a> SuiteRunner<'a> {
 
     fn command(&self, sandbox: &Sandbox) -> Command {
         let mut command = sandbox.command(&self.test_binary, self.suite.timeout);
-        command.args(self.suite.flags);
         if self.is_quick {
             command.env_remove("MAINSTAY_SOAK");
         } else {

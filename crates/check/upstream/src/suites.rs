@@ -14,8 +14,6 @@ pub(crate) struct Suite {
     pub(crate) package: &'static str,
     /// Go build tags, separated by commas.
     pub(crate) tags: &'static str,
-    /// Additional arguments of the test binary.
-    pub(crate) flags: &'static [&'static str],
     /// The argument that makes the test binary print one unit per line. Go lists only top-level
     /// tests, so a driver whose units are subtests defines its own flag.
     pub(crate) list_flag: &'static str,
@@ -29,6 +27,14 @@ pub(crate) struct Suite {
     pub(crate) alone: &'static [&'static str],
     /// The units that `--quick` selects.
     pub(crate) quick: &'static [&'static str],
+    pub(crate) variables: &'static [UnitVariable],
+}
+
+/// An environment variable that configures the members of some units.
+pub(crate) struct UnitVariable {
+    pub(crate) units: &'static [&'static str],
+    pub(crate) name: &'static str,
+    pub(crate) value: &'static str,
 }
 
 /// The module that pins the etcd release which Mainstay implements.
@@ -41,13 +47,13 @@ const DEFAULTS: Suite = Suite {
     module: CURRENT_MODULE,
     package: "",
     tags: "",
-    flags: &[],
     list_flag: "-test.list=^Test",
     concurrency: 1,
     timeout: Duration::from_mins(10),
     needs_previous_release: false,
     alone: &[],
     quick: &["*"],
+    variables: &[],
 };
 
 pub(crate) const SUITES: &[Suite] = &[
@@ -56,7 +62,63 @@ pub(crate) const SUITES: &[Suite] = &[
         package: "go.etcd.io/etcd/tests/v3/e2e",
         concurrency: 4,
         needs_previous_release: true,
-        alone: &["TestWatchDelayFor*", "TestCtlV3AuthCertCNWithWithConcurrentOperation"],
+        alone: &[
+            "TestCtlV3AuthCertCNWithWithConcurrentOperation",
+            "TestCtlV3Elect",
+            "TestCtlV3Lock",
+            "TestEtcdHealthyWithTinySnapshotCatchupEntries",
+            "TestFailoverOnDefrag",
+            "TestRecoverSnapshotBackend",
+            "TestWatchDelayFor*",
+        ],
+        quick: &[
+            "TestAuth*",
+            "TestClusterOf*Discovery*",
+            "TestConnectionMultiplexing",
+            "TestCtlV3Get*",
+            "TestCtlV3Lease*",
+            "TestCtlV3MakeMirror*",
+            "TestCtlV3MemberList*",
+            "TestCtlV3MemberUpdate*",
+            "TestCtlV3Put*",
+            "TestCtlV3Snapshot*",
+            "TestCtlV3Watch",
+            "TestCurlV3Auth*",
+            "TestCurlV3C*",
+            "TestCurlV3KV*",
+            "TestCurlV3L*",
+            "TestCurlV3Maintenance*",
+            "TestCurlV3Watch",
+            "TestDefragNoSpace",
+            "TestDeleteEventDrop*",
+            "TestEtcdPeer*Auth",
+            "TestForceNewCluster_*",
+            "TestGateway",
+            "TestGrpc*",
+            "TestMemberReplace*",
+            "TestPeriodicCheckDetectsCorruption",
+            "TestReproduce17780",
+            "TestRestoreCompactionRevBump",
+            "TestResumeCompactionOnTombstone",
+            "TestStartWatcherFromCompactedRevision",
+            "TestTxnRangeConsistency",
+            "TestV3Metrics*",
+        ],
+        variables: &[
+            // These tests silence the streams from a follower, and wait until it lags. After the
+            // read timeout, Mainstay would fall back to other connections, and keep up.
+            UnitVariable {
+                units: &["TestRecoverSnapshotBackend", "TestSnapDB*"],
+                name: "ETCD_RAFT_READ_TIMEOUT",
+                value: "1m",
+            },
+            // This test reads old snapshots, which upstream etcd removes only every 30 seconds.
+            UnitVariable {
+                units: &["TestV2DeprecationSnapshotMatches"],
+                name: "ETCD_MAX_SNAPSHOTS",
+                value: "0",
+            },
+        ],
         ..DEFAULTS
     },
     Suite {
@@ -65,6 +127,21 @@ pub(crate) const SUITES: &[Suite] = &[
         tags: "e2e",
         concurrency: 4,
         needs_previous_release: true,
+        quick: &[
+            "TestAlarm*",
+            "TestAuth*",
+            "TestCompact",
+            "TestEndpoint*",
+            "TestKV*",
+            "TestLeaseGrantRevoke",
+            "TestLeaseGrantTimeToLive",
+            "TestMemberList",
+            "TestRole*",
+            "TestStatus",
+            "TestTxn*",
+            "TestUser*",
+            "TestWatch",
+        ],
         ..DEFAULTS
     },
     Suite {
