@@ -56,8 +56,7 @@ impl KeyChange {
         (self.version_and_extra_bytes >> 8) as i64
     }
 
-    /// Returns the part of the row's length that the other fields do not account for. This is
-    /// normally the length of the lease field.
+    /// Returns the length of the row's lease field, or [`UNKNOWN_EXTRA_BYTES`].
     pub(crate) fn extra_bytes(&self) -> u8 {
         self.version_and_extra_bytes as u8
     }
@@ -73,35 +72,36 @@ impl KeyChange {
         self.with_extra_bytes(int_field_len(lease.0) as u8)
     }
 
-    /// Records the length of a row that was read from the database.
+    /// Checks the derived length against that of a row from the database. If they differ, the
+    /// length becomes unknown.
     pub(crate) fn with_row_len(self, key: &[u8], row_len: usize) -> KeyChange {
-        let extra_bytes = row_len.checked_sub(self.row_len_without_lease(key));
-        self.with_extra_bytes(
-            extra_bytes
-                .and_then(|extra_bytes| u8::try_from(extra_bytes).ok())
-                .unwrap_or(UNKNOWN_EXTRA_BYTES),
-        )
+        if self.row_len(key) == Some(row_len) {
+            self
+        } else {
+            self.with_extra_bytes(UNKNOWN_EXTRA_BYTES)
+        }
+    }
+
+    /// Returns whether the row has to be read to learn the put's lease.
+    pub(crate) fn may_have_lease(&self) -> bool {
+        self.extra_bytes() != 0
     }
 
     /// Returns the encoded length of a put's row, or `None` if the index cannot derive it. That
     /// never happens for a row written by etcd.
     pub(crate) fn row_len(&self, key: &[u8]) -> Option<usize> {
-        let extra_bytes = self.extra_bytes();
-        (extra_bytes != UNKNOWN_EXTRA_BYTES)
-            .then(|| self.row_len_without_lease(key) + usize::from(extra_bytes))
+        let value_len = (self.bytes as usize).saturating_sub(key.len());
+        Some(self.row_len_without_value(key)? + bytes_field_len(value_len))
     }
 
-    /// Returns the length of a `KeyValue` without value and lease.
-    pub(crate) fn row_len_without_value(&self, key: &[u8]) -> usize {
-        bytes_field_len(key.len())
+    /// Like [`KeyChange::row_len`], for a keys-only response.
+    pub(crate) fn row_len_without_value(&self, key: &[u8]) -> Option<usize> {
+        let len = bytes_field_len(key.len())
             + int_field_len(self.create_revision)
             + int_field_len(self.main)
             + int_field_len(self.version())
-    }
-
-    fn row_len_without_lease(&self, key: &[u8]) -> usize {
-        self.row_len_without_value(key)
-            + bytes_field_len((self.bytes as usize).saturating_sub(key.len()))
+            + usize::from(self.extra_bytes());
+        (self.extra_bytes() != UNKNOWN_EXTRA_BYTES).then_some(len)
     }
 
     pub(crate) fn revision(&self) -> Revision {

@@ -80,6 +80,7 @@ impl StoreLoader {
         } else {
             let kv_bytes = kv.key.len() + kv.value.len();
             KeyChange::new(revision, kv.create_revision, kv.version.max(1), kv_bytes)
+                .with_lease(LeaseId(kv.lease))
                 .with_row_len(kv.key, value.len())
         };
         self.sort_buffer.push(kv.key, change, &mut self.index);

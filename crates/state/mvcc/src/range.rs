@@ -5,16 +5,21 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_backend::{KeyValueRef, encode_key_value};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
+use mainstay_types::limits::LARGE_RESPONSE_BYTES;
 use mainstay_types::{KeyRange, Revision};
 use pb::range_request::{SortOrder, SortTarget};
 use prost::encoding::encoded_len_varint;
 
-use crate::change::{KeyChange, KeyState};
+use crate::change::KeyChange;
 use crate::error::MvccError;
 use crate::index::{KeyIndex, WalkStep};
 
 /// Total size of the values that a sort by value holds in memory, unless two values are larger.
 const SORTED_VALUES_BYTES_MAX: usize = 4 << 20;
+/// Memory for the rows that a keys-only range reads together, unless one row is larger.
+const LEASE_ROWS_BYTES_MAX: usize = 256 << 10;
+/// The size of a database page, which even a small row keeps in memory.
+const PAGE_BYTES: usize = 4_096;
 
 /// Response to a range request, without its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -108,7 +113,7 @@ fn resolve_past_revision(
 /// A key that belongs in a response.
 #[derive(Clone)]
 pub(crate) struct SelectedKey {
-    /// Empty if the row is read, because that contains the key.
+    /// Empty unless the range is keys-only. Otherwise the row supplies the key.
     key: Box<[u8]>,
     put: KeyChange,
     /// Length of the `KeyValue` in a response, with the tag and the length that precede it.
@@ -136,9 +141,12 @@ impl RangeQuery {
     }
 
     /// Returns how many of the `key_count` keys in the range may have to be examined, or `None` if
-    /// selecting keys requires their values.
-    pub fn examined_keys_max(&self, key_count: usize) -> Option<usize> {
-        if self.request.sort_target() == SortTarget::Value {
+    /// the query may read many values that are not part of its response.
+    pub fn examined_keys_max(&self, index: &KeyIndex, key_count: usize) -> Option<usize> {
+        let may_read_many_leases = self.request.keys_only
+            && key_count > 1
+            && index.sizes(&self.key_range()).stored_bytes >= LARGE_RESPONSE_BYTES as u64;
+        if may_read_many_leases || self.request.sort_target() == SortTarget::Value {
             return None;
         }
         Some(if self.can_stop_at_limit() && !self.has_filters() {
@@ -160,7 +168,7 @@ impl RangeQuery {
         self.walk_matches(index, &mut |key, _| {
             // Sorting needs a second list.
             let entry_bytes =
-                2 * size_of::<SelectedKey>() + if self.is_index_only() { key.len() } else { 0 };
+                2 * size_of::<SelectedKey>() + if self.request.keys_only { key.len() } else { 0 };
             key_count += 1;
             total_bytes += entry_bytes;
             largest_entry_bytes = entry_bytes.max(largest_entry_bytes);
@@ -186,13 +194,14 @@ impl RangeQuery {
 
     /// A sort target without an order sorts in ascending order (semantics 2.6).
     fn is_descending(&self) -> bool {
-        self.request.sort_order() == SortOrder::Descend
+        match self.request.sort_order() {
+            SortOrder::Descend => true,
+            SortOrder::Ascend | SortOrder::None => false,
+        }
     }
 
-    /// Returns whether the index suffices because no values are requested. The lease is then
-    /// reported as 0 (semantics 2.8).
-    fn is_index_only(&self) -> bool {
-        self.request.keys_only && self.request.sort_target() != SortTarget::Value
+    fn key_range(&self) -> KeyRange {
+        KeyRange::from_wire(self.request.key.clone(), self.request.range_end.clone())
     }
 
     fn has_filters(&self) -> bool {
@@ -225,19 +234,30 @@ impl RangeQuery {
 
     /// Visits the keys that pass the revision filters, in key order.
     fn walk_matches(&self, index: &KeyIndex, visit: &mut impl FnMut(&[u8], KeyChange) -> WalkStep) {
-        let request = &self.request;
+        let pb::RangeRequest {
+            min_mod_revision,
+            max_mod_revision,
+            min_create_revision,
+            max_create_revision,
+            // Part of `self.key_range()` and `self.before`.
+            key: _,
+            range_end: _,
+            revision: _,
+            // These fields do not affect which keys match.
+            limit: _,
+            sort_order: _,
+            sort_target: _,
+            serializable: _,
+            keys_only: _,
+            count_only: _,
+        } = self.request;
+
         let is_within = |value: i64, min: i64, max: i64| {
             (max == 0 || value <= max) && (min == 0 || value >= min)
         };
-        let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-        index.walk_puts(&range, self.before, &mut |key, put| {
-            let is_match =
-                is_within(put.revision().main, request.min_mod_revision, request.max_mod_revision)
-                    && is_within(
-                        put.create_revision,
-                        request.min_create_revision,
-                        request.max_create_revision,
-                    );
+        index.walk_puts(&self.key_range(), self.before, &mut |key, put| {
+            let is_match = is_within(put.revision().main, min_mod_revision, max_mod_revision)
+                && is_within(put.create_revision, min_create_revision, max_create_revision);
             if is_match { visit(key, put) } else { WalkStep::Continue }
         });
     }
@@ -265,14 +285,15 @@ impl RangeQuery {
         key: &[u8],
         put: KeyChange,
     ) -> Result<usize, MvccError> {
-        let len = if self.is_index_only() {
-            put.row_len_without_value(key)
-        } else if self.request.keys_only {
-            read_without_value(source, put.revision())?.len()
-        } else if let Some(row_len) = put.row_len(key) {
-            row_len
-        } else {
-            source.value(put.revision())?.len()
+        let keys_only = self.request.keys_only;
+        let derived_len = if keys_only { put.row_len_without_value(key) } else { put.row_len(key) };
+        let len = match derived_len {
+            Some(len) => len,
+            None if keys_only => {
+                let lease = decode_lease(put.revision(), &source.value(put.revision())?)?;
+                encode_without_value(key, put, lease).len()
+            }
+            None => source.value(put.revision())?.len(),
         };
         Ok(1 + encoded_len_varint(len as u64) + len)
     }
@@ -284,7 +305,7 @@ impl RangeQuery {
         put: KeyChange,
     ) -> Result<SelectedKey, MvccError> {
         let field_len = self.field_len(source, key, put)?;
-        let key = if self.is_index_only() { key.into() } else { Box::default() };
+        let key = if self.request.keys_only { key.into() } else { Box::default() };
         Ok(SelectedKey { key, put, field_len })
     }
 
@@ -378,14 +399,11 @@ impl RangeQuery {
         source: &impl RangeSource,
         keys: &[SelectedKey],
     ) -> Result<Vec<Bytes>, MvccError> {
-        if self.is_index_only() {
-            return Ok(keys
-                .iter()
-                .map(|key| encode_from_index(&key.key, &key.put.key_state()))
-                .collect());
-        }
         if self.request.keys_only {
-            return keys.iter().map(|key| read_without_value(source, key.put.revision())).collect();
+            let leases = read_leases(source, keys)?;
+            let encode =
+                |(key, lease): (&SelectedKey, i64)| encode_without_value(&key.key, key.put, lease);
+            return Ok(keys.iter().zip(leases).map(encode).collect());
         }
         if let [key] = keys {
             return Ok(vec![source.value(key.put.revision())?]);
@@ -395,27 +413,50 @@ impl RangeQuery {
     }
 }
 
-/// Encodes a `KeyValue` without value and lease, which the index does not store.
-fn encode_from_index(key: &[u8], state: &KeyState) -> Bytes {
+/// Returns the lease ID of each key, or 0. The index knows only whether a key has a lease, so this
+/// reads the rows of those that do.
+fn read_leases(source: &impl RangeSource, keys: &[SelectedKey]) -> Result<Vec<i64>, MvccError> {
+    let mut leased_puts: Vec<(usize, KeyChange)> = keys
+        .iter()
+        .map(|key| key.put)
+        .enumerate()
+        .filter(|(_, put)| put.may_have_lease())
+        .collect();
+    // Rows are stored in the order of their revisions.
+    leased_puts.sort_unstable_by_key(|(_, put)| put.revision());
+    let row_bytes_max =
+        leased_puts.iter().map(|(_, put)| put.bytes as usize).fold(PAGE_BYTES, usize::max);
+
+    let mut leases = vec![0; keys.len()];
+    for batch in leased_puts.chunks(LEASE_ROWS_BYTES_MAX.div_ceil(row_bytes_max)) {
+        let revisions: Vec<Revision> = batch.iter().map(|(_, put)| put.revision()).collect();
+        for ((position, put), row) in batch.iter().zip(source.values(&revisions)?) {
+            leases[*position] = decode_lease(put.revision(), &row)?;
+        }
+    }
+    Ok(leases)
+}
+
+fn decode_lease(revision: Revision, row: &[u8]) -> Result<i64, MvccError> {
+    let decode_error = MvccError::Row { revision, problem: "not a key-value" };
+    Ok(KeyValueRef::decode(row).ok_or(decode_error)?.lease)
+}
+
+/// Encodes a `KeyValue` of a keys-only response (semantics 2.8).
+fn encode_without_value(key: &[u8], put: KeyChange, lease: i64) -> Bytes {
     encode_key_value(&KeyValueRef {
         key,
-        create_revision: state.create_revision,
-        mod_revision: state.mod_revision.main,
-        version: state.version,
-        ..KeyValueRef::default()
+        create_revision: put.create_revision,
+        mod_revision: put.revision().main,
+        version: put.version(),
+        value: b"",
+        lease,
     })
 }
 
 /// Returns a copy of a small value, which would otherwise keep its whole page in memory.
 pub(crate) fn detach_from_page(value: Bytes) -> Bytes {
     if value.len() < 2_048 { Bytes::copy_from_slice(&value) } else { value }
-}
-
-fn read_without_value(source: &impl RangeSource, revision: Revision) -> Result<Bytes, MvccError> {
-    let row = source.value(revision)?;
-    let decode_error = MvccError::Row { revision, problem: "not a key-value" };
-    let kv = KeyValueRef::decode(&row).ok_or(decode_error)?;
-    Ok(encode_key_value(&KeyValueRef { value: b"", ..kv }))
 }
 
 /// Returns whether `predicate` holds for every key in the range, or `None` if it has no keys.

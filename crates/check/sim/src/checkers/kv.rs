@@ -355,10 +355,8 @@ impl KvModel {
         let has_more = kvs.len() > limit;
         kvs.truncate(limit);
         if request.keys_only {
-            // etcd 3.7 serves `keys_only` from its key index, which does not store leases.
             for kv in &mut kvs {
                 kv.value = Bytes::new();
-                kv.lease = 0;
             }
         }
         pb::RangeResponse { header: None, kvs, more: has_more, count }

@@ -96,8 +96,7 @@ impl RequestGenerator {
             sort_order,
             // Never sort by mod revision (3), because keys written together would tie.
             sort_target: if sort_target == 3 { 0 } else { sort_target },
-            // `keys_only` is not used, because etcd 3.5 also returns the lease, and 3.7 does not
-            // (semantics 2.8).
+            keys_only: self.one_in(5),
             count_only: self.one_in(8),
             min_mod_revision: if self.one_in(6) { 1 + self.next_below(20) as i64 } else { 0 },
             max_create_revision: if self.one_in(8) { 1 + self.next_below(60) as i64 } else { 0 },

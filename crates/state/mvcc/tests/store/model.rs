@@ -116,7 +116,7 @@ impl StoreModel {
         }
         if query.keys_only {
             for kv in &mut kvs {
-                strip_value(query, kv);
+                kv.value.clear();
             }
         }
         Ok(ExpectedRange { kvs, has_more, count })
@@ -202,14 +202,6 @@ fn sort_kvs(query: &pb::RangeRequest, kvs: &mut [KeyValue]) {
     }
     if query.sort_order == 2 {
         kvs.reverse();
-    }
-}
-
-/// Removes the value. The lease is only known if the value was read for sorting.
-pub(crate) fn strip_value(query: &pb::RangeRequest, kv: &mut KeyValue) {
-    kv.value = Bytes::new();
-    if query.sort_target != 4 {
-        kv.lease = 0;
     }
 }
 

@@ -8,7 +8,7 @@ use mainstay_env_sim::SimRng;
 use mainstay_mvcc::{MvccError, RangeChunks, RangeReply, View};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb::KeyValue};
 
-use crate::model::{ChangeRecord, ModelError, StoreModel, strip_value};
+use crate::model::{ChangeRecord, ModelError, StoreModel};
 
 /// Returns one of sixty keys: long ones with common prefixes, binary ones, and short text ones with
 /// or without a trailing null byte.
@@ -123,7 +123,7 @@ pub(crate) fn assert_range_matches_model(
     for kv in &kvs {
         let mut expected_kv = state[&kv.key].kv.clone();
         if query.keys_only {
-            strip_value(query, &mut expected_kv);
+            expected_kv.value.clear();
         }
         assert_eq!(*kv, expected_kv, "{context} {query:?}");
     }
