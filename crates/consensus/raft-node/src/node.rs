@@ -1,8 +1,9 @@
 //! The Raft node, which turns inputs into calls to Raft, and Raft's output into effects.
 
 use mainstay_raft::{
-    ConfChange, ConfState, HardState, InitialRaftLog, InitialVoter, Message, MessageKind,
-    PeerStatus, ProposeError, Raft, RaftNodeStatus, RaftOutput, RaftStartError, Role, SoftState,
+    ConfChange, ConfState, EntryKind, HardState, InitialRaftLog, InitialVoter, Message,
+    MessageKind, PeerStatus, ProposeError, Raft, RaftNodeStatus, RaftOutput, RaftStartError, Role,
+    SoftState,
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
@@ -11,7 +12,7 @@ use crate::followers::{FollowerMonitor, add_health_report, is_removing_leader_of
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{
     ForwardedProposals, Lane, LaneQueues, MAINTENANCE_BYTES_MAX, MaintenanceBacklog, Proposal,
-    take_maintenance,
+    take_entries, take_maintenance,
 };
 use crate::read_requests::ReadRequests;
 use crate::snapshot_backoff::SnapshotBackoff;
@@ -56,7 +57,7 @@ pub struct RaftNode {
     now: u64,
     applied: Index,
     /// The waiting proposals, indexed by [`Lane`].
-    queues: [LaneQueues; 2],
+    queues: [LaneQueues; 3],
     maintenance_backlog: MaintenanceBacklog,
     forward_failures: Option<ForwardFailures>,
     pending_read: Option<PendingRead>,
@@ -113,6 +114,7 @@ impl RaftNode {
             queues: [
                 // As with writes, the queues hold more than the windows of this member and of four
                 // followers, so that clients cannot fill them.
+                LaneQueues::new(2 * MAINTENANCE_BYTES_MAX, 8 * MAINTENANCE_BYTES_MAX),
                 LaneQueues::new(2 * MAINTENANCE_BYTES_MAX, 8 * MAINTENANCE_BYTES_MAX),
                 LaneQueues::new(
                     config.proposals_waiting_bytes,
@@ -345,9 +347,11 @@ impl RaftNode {
     }
 
     fn split_by_lane(&self, mut message: Message) -> impl Iterator<Item = (Lane, Message)> + use<> {
+        let changes = take_entries(&mut message, |entry| entry.kind != EntryKind::Normal);
         let maintenance = take_maintenance(&mut message, self.config.is_maintenance);
-        let writes = (!message.entries.is_empty()).then_some((Lane::Writes, message));
-        maintenance.map(|message| (Lane::Maintenance, message)).into_iter().chain(writes)
+        let writes = (!message.entries.is_empty()).then_some(message);
+        let messages = Lane::ALL.into_iter().zip([changes, maintenance, writes]);
+        messages.filter_map(|(lane, message)| Some((lane, message?)))
     }
 
     /// Calls `submit`, and counts the entries that it appends toward the backlog of `lane`.
@@ -355,7 +359,7 @@ impl RaftNode {
         let old_bytes = self.raft.unapplied_bytes();
         submit(self);
         let appended_bytes = self.raft.unapplied_bytes().saturating_sub(old_bytes);
-        if lane == Lane::Maintenance && appended_bytes > 0 {
+        if lane != Lane::Writes && appended_bytes > 0 {
             self.maintenance_backlog.record_appended(self.raft.status().last, appended_bytes);
         }
     }
@@ -417,21 +421,31 @@ impl RaftNode {
     /// Returns whether Raft can accept a local proposal now.
     fn can_propose(&self, lane: Lane) -> bool {
         self.can_accept_forwarded_proposal(lane)
-            && (lane == Lane::Maintenance || !self.is_applier_behind())
+            && (lane != Lane::Writes || !self.is_applier_behind())
     }
 
     /// Returns whether Raft can accept a forwarded proposal now. The limit on unapplied entries
     /// matters only on the leader, since any other member just forwards the proposal again.
     fn can_accept_forwarded_proposal(&self, lane: Lane) -> bool {
         let Some(leader) = self.raft.leader() else { return false };
-        let is_backlog_full = match lane {
+        let has_backlog = match lane {
+            Lane::Membership => {
+                self.maintenance_backlog.is_full() || self.has_unapplied_entries_of_earlier_terms()
+            }
             Lane::Maintenance => self.maintenance_backlog.is_full(),
             Lane::Writes => self.raft.is_backlog_full(),
         };
-        let is_overloaded_leader = leader == self.config.raft.id && is_backlog_full;
+        let is_overloaded_leader = leader == self.config.raft.id && has_backlog;
         !is_overloaded_leader
             && !self.raft.is_transferring()
             && self.now >= self.proposals_wait_until
+    }
+
+    /// Returns whether a new leader is still applying its predecessors' entries. Until it has, Raft
+    /// discards membership changes without telling their senders.
+    fn has_unapplied_entries_of_earlier_terms(&self) -> bool {
+        let next_entry_term = self.raft.entry_term(self.applied.next());
+        next_entry_term.is_some_and(|term| term < self.raft.status().term)
     }
 
     /// Returns whether a new proposal must be queued, because Raft cannot accept it or because it
@@ -461,8 +475,9 @@ impl RaftNode {
 
     fn propose(&mut self, id: u64, proposal: Proposal) {
         let lane = match &proposal {
-            Proposal::Data(data) if !(self.config.is_maintenance)(data) => Lane::Writes,
-            _ => Lane::Maintenance,
+            Proposal::Change(_) => Lane::Membership,
+            Proposal::Data(data) if (self.config.is_maintenance)(data) => Lane::Maintenance,
+            Proposal::Data(_) => Lane::Writes,
         };
         if !self.must_queue_proposal(lane) {
             return self.submit_in_lane(lane, |node| node.propose_now(id, proposal));

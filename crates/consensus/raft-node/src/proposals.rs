@@ -17,9 +17,17 @@ pub fn take_maintenance(
     message: &mut Message,
     is_maintenance: fn(&[u8]) -> bool,
 ) -> Option<Message> {
+    take_entries(message, |entry| entry.kind != EntryKind::Normal || is_maintenance(&entry.data))
+}
+
+/// Moves the selected proposals in `message` to a message of their own.
+pub(crate) fn take_entries(
+    message: &mut Message,
+    is_selected: impl Fn(&Entry) -> bool,
+) -> Option<Message> {
     let entries: Vec<Entry> = message
         .entries
-        .extract_if(.., |entry| entry.kind != EntryKind::Normal || is_maintenance(&entry.data))
+        .extract_if(.., |entry| is_selected(entry))
         // A slice would keep the buffer of the whole message alive.
         .map(|entry| Entry { data: Bytes::copy_from_slice(&entry.data), ..entry })
         .collect();
@@ -29,13 +37,15 @@ pub fn take_maintenance(
 /// A class of proposals that wait only for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
+    /// Membership changes, which count toward the backlog of maintenance.
+    Membership,
     Maintenance,
     Writes,
 }
 
 impl Lane {
     /// All lanes, in the order in which they are served.
-    pub(crate) const ALL: [Lane; 2] = [Lane::Maintenance, Lane::Writes];
+    pub(crate) const ALL: [Lane; 3] = [Lane::Membership, Lane::Maintenance, Lane::Writes];
 }
 
 /// The proposals of one lane that Raft cannot accept yet.
