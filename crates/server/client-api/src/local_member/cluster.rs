@@ -62,8 +62,11 @@ impl LocalMember {
         change: Authorized<MembershipChange>,
     ) -> Result<Vec<Member>, Status> {
         let was_only_member = self.handle.membership().members().len() == 1;
-        let members =
-            self.handle.change_membership(&change).await.map_err(IntoStatus::into_status)?;
+        let result = match &*change {
+            MembershipChange::Remove(id) => self.handle.remove_member(*id).await,
+            change => self.handle.change_membership(change).await,
+        };
+        let members = result.map_err(IntoStatus::into_status)?;
 
         // Commit the database now. If the WAL lost this entry and the database did not have it
         // either, the member would restart as a single-member cluster.

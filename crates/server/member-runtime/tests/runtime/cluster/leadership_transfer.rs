@@ -1,4 +1,4 @@
-//! Tests a leadership transfer to a member that is temporarily unreachable.
+//! Tests leadership transfers: to a member that is temporarily unreachable, and before a removal.
 
 use std::time::Duration;
 
@@ -66,4 +66,40 @@ fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
     let lease_times = new_leader.lease_times(lease_id).expect("lease still exists");
     assert!(lease_times.remaining >= ttl - 1, "expected the full TTL: {lease_times:?}");
     cluster.wait_ready();
+}
+
+/// The cluster's election timeout is too long to explain the new leader.
+#[test]
+fn removed_leader_hands_over_whichever_member_gets_the_request() {
+    for (member_count, offset_from_leader) in [(2, 0), (2, 1), (3, 0), (3, 1)] {
+        let name = format!("remove-leader-{member_count}-{offset_from_leader}");
+        let cluster = ThreadedCluster::start_new(&name, member_count);
+        let leader_id = cluster.wait_for_leader();
+        let leader_index = cluster.member_index(leader_id);
+        let requester = cluster.handle((leader_index + offset_from_leader) % member_count);
+        let follower = cluster.handle((leader_index + 1) % member_count);
+
+        let members = block_on(requester.remove_member(leader_id)).expect("removal succeeds");
+
+        assert_eq!(members.len(), member_count - 1);
+        assert_ne!(requester.raft_status().leader, leader_id);
+        block_on(put(&follower, "after", "removal")).expect("put succeeds");
+        assert!(follower.is_removed(leader_id));
+    }
+}
+
+#[test]
+fn own_removal_succeeds_when_only_a_peer_reports_it() {
+    let cluster = ThreadedCluster::start_new("removal-reported", 3);
+    let follower_index = (cluster.member_index(cluster.wait_for_leader()) + 1) % 3;
+    let follower_id = cluster.members[follower_index].id;
+    let follower = cluster.handle(follower_index);
+    cluster.disconnect(follower_id);
+
+    let report_removal = async { follower.stop_after_removal() };
+    let (result, ()) = block_on(async {
+        tokio::join!(biased; follower.remove_member(follower_id), report_removal)
+    });
+
+    assert_eq!(result.expect("removal succeeds").len(), 2);
 }
