@@ -60,6 +60,7 @@ jobs:
         with:
           go: "true"
       - run: bash .ci/test tools
+      - run: bash .ci/upstream --quick
 
   packages:
     runs-on: ubuntu-24.04
