@@ -461,8 +461,7 @@ impl Services {
 
         check::validate_range(&request).map_err(IntoStatus::into_status)?;
         if !has_default_order(&request) {
-            let message = "RangeStream does not support custom sort orders";
-            return Err(Status::unimplemented(message));
+            return Err(unsupported_sort_error());
         }
         if has_revision_filter(&request) {
             let message = "RangeStream does not support revision filters";
@@ -523,6 +522,12 @@ impl Services {
                 return Ok(());
             };
 
+            // Each chunk is sorted on its own, so continuing after its last key would skip and
+            // repeat keys (semantics 2.14).
+            if chunk_request.sort_target() != SortTarget::Key {
+                return Err(unsupported_sort_error());
+            }
+
             range_result.more = false;
             range_result.count = 0;
             let message = encode_chunk(None, &range_result);
@@ -541,6 +546,10 @@ impl Services {
             request_mut(&mut chunk_request)?.advance_to(next_key, revision);
         }
     }
+}
+
+fn unsupported_sort_error() -> Status {
+    Status::unimplemented("RangeStream does not support custom sort orders")
 }
 
 /// Returns the range that a request deletes, unless it is a single key.
