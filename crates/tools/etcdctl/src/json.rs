@@ -35,9 +35,14 @@ fn header_fields(header: Option<pb::ResponseHeader>) -> JsonObjectBuilder {
 }
 
 pub(crate) fn from_watch_response(response: &pb::WatchResponse) -> Json {
+    let events = if response.events.is_empty() {
+        Json::Null
+    } else {
+        Json::List(response.events.iter().map(from_message).collect())
+    };
     JsonObjectBuilder::default()
         .with("Header", header_fields(response.header).build())
-        .with("Events", Json::List(response.events.iter().map(from_message).collect()))
+        .with("Events", events)
         .number("CompactRevision", response.compact_revision)
         .with("Canceled", Json::Bool(response.canceled))
         .with("Created", Json::Bool(response.created))

@@ -444,6 +444,7 @@ impl Printer {
                     print_line(&format!("\"Endpoint\" : {endpoint:?}"));
                     print_line(&format!("\"Hash\" : {}", response.hash));
                     print_line(&format!("\"HashRevision\" : {}", response.hash_revision));
+                    print_line("");
                 }
             }
             OutputFormat::Simple | OutputFormat::Table => {
