@@ -50,25 +50,28 @@ pub struct ClusterSpec {
     pub snapshot_catchup_entries: u64,
     /// Ports of the first members. Further members get free ports.
     pub ports: Vec<MemberPorts>,
-    /// Whether Mainstay members start with their default cluster version. Otherwise they use that
-    /// of [`UpstreamVersion::from_env`], so that upstream members can join or replace them.
-    pub uses_default_cluster_version: bool,
+    /// Version of the upstream members. Mainstay members start with the same cluster version, so
+    /// that upstream members can join or replace them.
+    pub upstream_version: UpstreamVersion,
 }
 
 impl ClusterSpec {
     /// Describes a cluster with one member per implementation, named `m1`, `m2` and so on.
     pub fn new(name: &'static str, kinds: &[EtcdKind]) -> ClusterSpec {
-        ClusterSpec { name, kinds: kinds.to_vec(), ..ClusterSpec::default() }
+        let upstream_version = UpstreamVersion::from_env();
+        ClusterSpec { name, kinds: kinds.to_vec(), upstream_version, ..ClusterSpec::default() }
     }
 
-    /// Describes a cluster that is never mixed, and which `MAINSTAY_MIXED_WITH` does not affect. It
-    /// runs either etcd 3.5.16, or Mainstay with its default cluster version.
+    /// Describes a cluster that is never mixed, and which `MAINSTAY_MIXED_WITH` does not affect.
     pub fn unmixed(name: &'static str, kind: EtcdKind, size: usize) -> ClusterSpec {
-        ClusterSpec {
-            binary: (kind == EtcdKind::Upstream).then(|| UpstreamVersion::V3516.binary()),
-            uses_default_cluster_version: true,
-            ..ClusterSpec::new(name, &vec![kind; size])
-        }
+        ClusterSpec::new(name, &vec![kind; size]).with_upstream(UpstreamVersion::default())
+    }
+
+    /// Selects the version of upstream etcd, regardless of `MAINSTAY_MIXED_WITH`.
+    #[must_use]
+    pub fn with_upstream(mut self, version: UpstreamVersion) -> ClusterSpec {
+        self.upstream_version = version;
+        self
     }
 
     /// Sets the ports of the first members. Clusters on the same ports get the same IDs.
@@ -179,10 +182,8 @@ impl ProcessCluster {
     pub fn start_members(&mut self) {
         for member in 0..self.nodes.len() {
             let mut flags = vec![self.initial_cluster(), "--initial-cluster-state=new".to_owned()];
-            let is_mainstay = self.nodes[member].kind == EtcdKind::Mainstay;
-            if is_mainstay && !self.spec.uses_default_cluster_version {
-                let version = UpstreamVersion::from_env().cluster_version();
-                flags.push(format!("--initial-cluster-version={version}"));
+            if self.nodes[member].kind == EtcdKind::Mainstay {
+                flags.push(self.spec.upstream_version.initial_cluster_version_flag());
             }
             self.spawn(member, &flags);
         }
@@ -213,6 +214,7 @@ impl ProcessCluster {
         used_ports.extend(node_ports(&node));
 
         node.snapshot_catchup_entries = self.spec.snapshot_catchup_entries;
+        node.upstream_version = self.spec.upstream_version;
         node.binary = self.spec.binary.clone();
         node.mainstay_flags = self.spec.mainstay_flags.clone();
         node.env_vars = self.spec.env_vars.clone();

@@ -1,13 +1,9 @@
 //! Implementations of etcd that a test can run.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 
-use mainstay_testing::{lock_across_tests, workspace_binaries};
-
-use crate::{UpstreamBinary, mainstay_binary, require_tool, require_upstream_binary};
+use crate::{UpstreamBinary, mainstay_binary, require_upstream_binary};
 
 /// Environment variable that selects the upstream version; see [`UpstreamVersion`].
 const VERSION_VARIABLE: &str = "MAINSTAY_MIXED_WITH";
@@ -19,7 +15,7 @@ const NEWEST_35_PATH_VARIABLE: &str = "MAINSTAY_ETCD_35";
 pub enum EtcdKind {
     /// Mainstay, built from this workspace.
     Mainstay,
-    /// Upstream etcd, in the version selected by [`UpstreamVersion::from_env`].
+    /// Upstream etcd, by default in the version selected by [`UpstreamVersion::from_env`].
     Upstream,
 }
 
@@ -29,9 +25,13 @@ impl EtcdKind {
     /// # Panics
     /// Panics if the binary is missing or has the wrong version.
     pub fn binary(self) -> PathBuf {
+        self.binary_for(UpstreamVersion::from_env())
+    }
+
+    pub(crate) fn binary_for(self, upstream_version: UpstreamVersion) -> PathBuf {
         match self {
             EtcdKind::Mainstay => mainstay_binary("etcd"),
-            EtcdKind::Upstream => UpstreamVersion::from_env().binary(),
+            EtcdKind::Upstream => upstream_version.binary(),
         }
     }
 
@@ -46,15 +46,16 @@ impl EtcdKind {
 }
 
 /// Version of upstream etcd to test against, selected by `MAINSTAY_MIXED_WITH`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum UpstreamVersion {
-    /// etcd 3.5.16, the default.
+    /// `3.5`: etcd 3.5.16.
     V3516,
     /// `newest`: the etcd 3.5 binary that `MAINSTAY_ETCD_35` points to.
     Newest35,
-    /// `3.6`: built from etcd's Go module through the wrapper in `go-member/v36`.
+    /// `3.6`: etcd 3.6.
     V36,
-    /// `3.7`: built from etcd's Go module through the wrapper in `go-member/v37`.
+    /// `3.7`: the version that Mainstay implements, and the default.
+    #[default]
     V37,
 }
 
@@ -65,11 +66,13 @@ impl UpstreamVersion {
     /// Panics if the variable has an unknown value.
     pub fn from_env() -> UpstreamVersion {
         match std::env::var(VERSION_VARIABLE).as_deref() {
-            Err(_) => UpstreamVersion::V3516,
+            Ok("3.5") => UpstreamVersion::V3516,
             Ok("newest") => UpstreamVersion::Newest35,
             Ok("3.6") => UpstreamVersion::V36,
-            Ok("3.7") => UpstreamVersion::V37,
-            Ok(other) => panic!("{VERSION_VARIABLE} is {other:?}, expected newest, 3.6 or 3.7"),
+            Ok("3.7") | Err(_) => UpstreamVersion::V37,
+            Ok(other) => {
+                panic!("{VERSION_VARIABLE} is {other:?}, expected 3.5, newest, 3.6 or 3.7")
+            }
         }
     }
 
@@ -87,6 +90,11 @@ impl UpstreamVersion {
         format!("{}.0", self.cluster_version())
     }
 
+    /// Returns the flag with which Mainstay creates a cluster that this version can take over.
+    pub fn initial_cluster_version_flag(self) -> String {
+        format!("--initial-cluster-version={}", self.cluster_version())
+    }
+
     /// Returns whether this version predates the change, in etcd 3.5.33, 3.6.14 and 3.7.1, to how
     /// some Raft entries are applied while authentication is enabled.
     pub fn has_legacy_auth_apply(self) -> bool {
@@ -99,10 +107,10 @@ impl UpstreamVersion {
     /// Panics under the same conditions as [`EtcdKind::binary`].
     pub fn binary(self) -> PathBuf {
         match self {
-            UpstreamVersion::V3516 => require_upstream_binary(UpstreamBinary::Etcd),
+            UpstreamVersion::V3516 => require_upstream_binary(UpstreamBinary::Etcd35),
             UpstreamVersion::Newest35 => require_newest_etcd_3_5(),
-            UpstreamVersion::V36 => build_upstream_member("v36", "3.6.17"),
-            UpstreamVersion::V37 => build_upstream_member("v37", "3.7.4"),
+            UpstreamVersion::V36 => require_upstream_binary(UpstreamBinary::Etcd36),
+            UpstreamVersion::V37 => require_upstream_binary(UpstreamBinary::Etcd),
         }
     }
 }
@@ -115,31 +123,6 @@ fn require_newest_etcd_3_5() -> PathBuf {
     };
     assert_version(&path, "3.5.");
     path
-}
-
-/// Compiles the Go test in `go-member/<module>`, which runs an upstream member, into the Cargo
-/// build directory. Each version is built once per process.
-fn build_upstream_member(module: &str, version: &str) -> PathBuf {
-    static BUILT_BINARIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
-
-    let go = require_tool("go");
-    let mut binaries = BUILT_BINARIES.lock().expect("an earlier Go build panicked");
-    let path = binaries.entry(version.to_owned()).or_insert_with(|| {
-        let _lock = lock_across_tests("go-member");
-        let directory =
-            workspace_binaries::build_directory().expect("the path of the test binary is known");
-        let path = directory.join(format!("go-member-{version}"));
-        let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("go-member").join(module);
-
-        let mut command = Command::new(go);
-        command.args(["test", "-c", "-o"]).arg(&path).current_dir(source_dir);
-        let output = command.output().expect("failed to run go");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-
-        assert_version(&path, version);
-        path
-    });
-    path.clone()
 }
 
 fn assert_version(path: &Path, expected_version: &str) {

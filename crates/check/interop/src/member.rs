@@ -8,13 +8,15 @@ use std::time::Duration;
 use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, http};
 
 use crate::load::{Load, LoadReport};
-use crate::{EtcdKind, secrets};
+use crate::{EtcdKind, UpstreamVersion, secrets};
 
 /// Describes how to launch a standalone member.
 #[derive(Clone, Debug)]
 pub struct LaunchSpec {
     /// Implementation of the member.
     pub kind: EtcdKind,
+    /// The version to run if `kind` is upstream etcd.
+    pub upstream_version: UpstreamVersion,
     /// Data directory, passed as `--data-dir`.
     pub data_dir: PathBuf,
     /// The client port and the peer port; see [`mainstay_testing::free_ports`].
@@ -30,11 +32,19 @@ impl LaunchSpec {
     pub fn new(kind: EtcdKind, data_dir: &Path) -> LaunchSpec {
         LaunchSpec {
             kind,
+            upstream_version: UpstreamVersion::from_env(),
             data_dir: data_dir.to_owned(),
             ports: mainstay_testing::free_ports(),
             flags: Vec::new(),
             env_vars: Vec::new(),
         }
+    }
+
+    /// Selects the version of upstream etcd, regardless of `MAINSTAY_MIXED_WITH`.
+    #[must_use]
+    pub fn with_upstream(mut self, version: UpstreamVersion) -> LaunchSpec {
+        self.upstream_version = version;
+        self
     }
 
     /// Appends a command-line flag.
@@ -60,7 +70,7 @@ impl LaunchSpec {
 
     /// Builds the command without running it.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(self.kind.binary());
+        let mut command = Command::new(self.kind.binary_for(self.upstream_version));
         command
             .args(MemberFlags::loopback("m1", &self.data_dir, self.ports).to_single_member_args())
             .args(&self.flags)

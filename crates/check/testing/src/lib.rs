@@ -27,6 +27,7 @@ mod ports;
 pub mod signal;
 mod soak;
 mod temp_path;
+mod upstream_binary;
 mod upstream_etcd;
 mod wait;
 pub mod workspace_binaries;
@@ -34,7 +35,6 @@ pub mod workspace_binaries;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
 pub use cgroup::MemoryCgroup;
 pub use directory::TestDirectory;
@@ -46,68 +46,9 @@ pub use metrics_page::assert_metrics_documented;
 pub use ports::{MemberPorts, free_ports};
 pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_env_vars, is_soak};
 pub use temp_path::temp_path;
+pub use upstream_binary::{UPSTREAM_TEST_VERSION, UpstreamBinary, require_upstream_binary};
 pub use upstream_etcd::UpstreamEtcd;
 pub use wait::{TIMEOUT, pause, pause_with_backoff, until, until_some};
-
-/// Version of upstream etcd that most tests compare Mainstay with.
-pub const UPSTREAM_TEST_VERSION: &str = "3.5.16";
-
-/// A binary from an upstream etcd release.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UpstreamBinary {
-    /// `etcd` 3.5.16.
-    Etcd,
-    /// `etcdctl` 3.5.16.
-    Etcdctl,
-    /// `etcdutl` 3.5.16, from the directory of `etcdctl`.
-    Etcdutl,
-    /// `etcdutl` 3.5.17 or a later 3.5, which supports `check v2store`.
-    NewerEtcdutl,
-    /// `etcdctl` 3.4.
-    Etcdctl34,
-    /// `etcd` 3.4, from the directory of its `etcdctl`.
-    Etcd34,
-}
-
-impl UpstreamBinary {
-    /// Returns the environment variable that points to this binary, or to one next to it.
-    fn path_variable(self) -> &'static str {
-        match self {
-            UpstreamBinary::Etcd => "MAINSTAY_ETCD_3516",
-            UpstreamBinary::Etcdctl | UpstreamBinary::Etcdutl => "MAINSTAY_ETCDCTL_3516",
-            UpstreamBinary::NewerEtcdutl => "MAINSTAY_ETCDUTL_35",
-            UpstreamBinary::Etcdctl34 | UpstreamBinary::Etcd34 => "MAINSTAY_ETCDCTL_34",
-        }
-    }
-
-    /// Returns this binary's file name if its variable points to another binary in its directory.
-    fn sibling_name(self) -> Option<&'static str> {
-        match self {
-            UpstreamBinary::Etcdutl => Some("etcdutl"),
-            UpstreamBinary::Etcd34 => Some("etcd"),
-            _ => None,
-        }
-    }
-
-    /// Returns the argument that makes the binary print its version.
-    fn version_arg(self) -> &'static str {
-        match self {
-            UpstreamBinary::Etcd | UpstreamBinary::Etcd34 => "--version",
-            _ => "version",
-        }
-    }
-
-    /// Returns the string that the first line of the version output must contain.
-    fn expected_version(self) -> &'static str {
-        match self {
-            UpstreamBinary::Etcd | UpstreamBinary::Etcdctl | UpstreamBinary::Etcdutl => {
-                UPSTREAM_TEST_VERSION
-            }
-            UpstreamBinary::NewerEtcdutl => "3.5.",
-            UpstreamBinary::Etcdctl34 | UpstreamBinary::Etcd34 => "3.4.",
-        }
-    }
-}
 
 /// Returns the path in the environment variable `variable`, which the output of `script` sets.
 ///
@@ -119,41 +60,6 @@ pub fn require_env_path(variable: &str, script: &str) -> PathBuf {
         path.exists(),
         "{variable} names no file; set it with: eval \"$(bash {script} DIRECTORY)\""
     );
-    path
-}
-
-/// Returns the path of an upstream binary.
-///
-/// # Panics
-/// Panics if the binary is missing or has an unexpected version.
-pub fn require_upstream_binary(binary: UpstreamBinary) -> PathBuf {
-    // Tests call this before every command, and a version check is as slow as most commands.
-    static VERIFIED_BINARIES: Mutex<Vec<UpstreamBinary>> = Mutex::new(Vec::new());
-
-    let variable = binary.path_variable();
-    let expected_version = binary.expected_version();
-    let mut path = require_env_path(variable, ".ci/peers");
-    if let Some(name) = binary.sibling_name() {
-        path.set_file_name(name);
-    }
-
-    let mut verified_binaries = VERIFIED_BINARIES.lock().unwrap_or_else(PoisonError::into_inner);
-    if verified_binaries.contains(&binary) {
-        return path;
-    }
-
-    let output = Command::new(&path)
-        .arg(binary.version_arg())
-        .env("ETCDCTL_API", "3")
-        .output()
-        .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let first_line = stdout.lines().next().unwrap_or("");
-    assert!(
-        first_line.contains(expected_version),
-        "{variable} is {first_line:?}, but the tests require {expected_version}"
-    );
-    verified_binaries.push(binary);
     path
 }
 

@@ -8,9 +8,9 @@ use std::io::Write as _;
 use std::time::Instant;
 
 use clap::{Parser, ValueEnum};
-use mainstay_interop::EtcdKind;
 use mainstay_interop::cluster::scenarios::{self, FaultRounds};
 use mainstay_interop::load::LoadReport;
+use mainstay_interop::{EtcdKind, UpstreamVersion};
 
 /// Default range for the duration of a pause or a partition, in milliseconds.
 const FAULT_DURATION_MS: std::ops::Range<u64> = 3_000..10_000;
@@ -66,7 +66,12 @@ fn main() -> anyhow::Result<()> {
 
     let start = Instant::now();
     let report = match args.scenario {
-        Scenario::Roll => scenarios::run_rolling_swap(args.seed, args.size, args.writes),
+        Scenario::Roll => scenarios::run_rolling_swap(
+            UpstreamVersion::from_env(),
+            args.seed,
+            args.size,
+            args.writes,
+        ),
         Scenario::Rounds => scenarios::run_fault_rounds(&fault_rounds),
     };
     print_report(args.scenario, args.seed, &start, &report)

@@ -3,8 +3,7 @@
 //! Sends the same random operations to Mainstay and upstream etcd and compares the replies. The run
 //! stops after N operations or at the first difference. Several pairs of members run concurrently.
 //!
-//! `MAINSTAY_ETCD_3516` must point to the upstream binary. The exit code is 1 if a difference was
-//! found.
+//! Upstream etcd is built with Go. The exit code is 1 if a difference was found.
 
 use std::io::Write as _;
 use std::process::ExitCode;

@@ -29,6 +29,7 @@ pub struct ClusterNode {
     pub advertised_peer_port: u16,
     /// Member ID, or 0 until it is known.
     pub id: u64,
+    pub(super) upstream_version: UpstreamVersion,
     pub(super) data_dir: PathBuf,
     pub(super) flags: Vec<String>,
     pub(super) snapshot_catchup_entries: u64,
@@ -61,6 +62,7 @@ impl ClusterNode {
             peer_port,
             advertised_peer_port: peer_port,
             id: 0,
+            upstream_version: UpstreamVersion::default(),
             data_dir,
             flags,
             snapshot_catchup_entries: 0,
@@ -127,7 +129,8 @@ impl ClusterNode {
 
     /// Returns the command that starts the member.
     pub fn command(&self, extra_flags: &[String]) -> Command {
-        let binary = self.binary.clone().unwrap_or_else(|| self.kind.binary());
+        let binary =
+            self.binary.clone().unwrap_or_else(|| self.kind.binary_for(self.upstream_version));
         let client_url = format!("http://{}", self.endpoint());
         let peer_url = format!("http://{}:{}", self.address, self.peer_port);
         let member_flags = MemberFlags {
@@ -149,8 +152,8 @@ impl ClusterNode {
             command.args(&self.mainstay_flags);
         }
 
-        let has_stable_flag_name = self.kind == EtcdKind::Mainstay
-            || UpstreamVersion::from_env().cluster_version() > "3.5";
+        let has_stable_flag_name =
+            self.kind == EtcdKind::Mainstay || self.upstream_version.cluster_version() > "3.5";
         let catchup_entries = self.snapshot_catchup_entries;
         if catchup_entries != 0 {
             if has_stable_flag_name {

@@ -251,7 +251,7 @@ impl ProcessCluster {
     /// # Panics
     /// Panics if the version is not reported in time.
     pub fn wait_for_cluster_version(&mut self) {
-        let expected_version = Some(crate::UpstreamVersion::from_env().reported_cluster_version());
+        let expected_version = Some(self.spec.upstream_version.reported_cluster_version());
         self.eventually("the cluster version", |cluster| {
             cluster
                 .running_members()

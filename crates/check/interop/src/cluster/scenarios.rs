@@ -107,7 +107,7 @@ pub fn swap_implementation(
         let version = cluster.cluster_version(peer);
         assert_eq!(
             version,
-            Some(UpstreamVersion::from_env().reported_cluster_version()),
+            Some(cluster.spec.upstream_version.reported_cluster_version()),
             "cluster version of member {}",
             peer + 1
         );
@@ -118,8 +118,14 @@ pub fn swap_implementation(
 ///
 /// # Panics
 /// Panics if a member does not start or stop, or the load fails verification.
-pub fn run_rolling_swap(seed: u64, member_count: usize, writes_per_swap: usize) -> LoadReport {
+pub fn run_rolling_swap(
+    version: UpstreamVersion,
+    seed: u64,
+    member_count: usize,
+    writes_per_swap: usize,
+) -> LoadReport {
     let spec = ClusterSpec::new("roll", &vec![EtcdKind::Upstream; member_count])
+        .with_upstream(version)
         .flag("--snapshot-count=500");
     let mut cluster = spec.start();
     let mut rng = SplitMix64::new(seed);

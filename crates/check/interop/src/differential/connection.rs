@@ -12,7 +12,7 @@ use mainstay_testing::TIMEOUT;
 use super::op::{DifferentialOp, FUTURE_STREAM, STREAM_COUNT};
 use super::reply::{OpOutcome, OpReply, WatchDeliveries};
 use super::stream::{RecordingWatchStream, WatchStreamItem};
-use crate::{EtcdKind, StandaloneMember};
+use crate::StandaloneMember;
 
 /// If a short-lease operation takes longer than this, its lease (whose TTL is at least two seconds)
 /// may have expired, so only the grant is compared.
@@ -43,7 +43,6 @@ struct FutureRevisionWatcher {
 
 /// Connection to one member, with its watch streams and the history observed so far.
 pub(crate) struct MemberConnection {
-    kind: EtcdKind,
     stubs: ServiceStubs,
     /// Highest revision in any response header so far.
     revision: i64,
@@ -80,7 +79,6 @@ impl MemberConnection {
         let revision = header.context("failed to create the watcher for all keys")?.revision;
 
         Ok(MemberConnection {
-            kind: member.spec().kind,
             stubs,
             revision,
             streams: [const { None }; STREAM_COUNT],
@@ -116,7 +114,7 @@ impl MemberConnection {
             .map(|op| {
                 tokio::spawn(send_with_timeout(
                     self.stubs.clone(),
-                    op.resolve_revisions(current_revision).for_implementation(self.kind),
+                    op.resolve_revisions(current_revision),
                 ))
             })
             .collect();
@@ -141,12 +139,9 @@ impl MemberConnection {
             WatchDeliveries::new()
         };
 
-        let resolved_op = op.resolve_revisions(current_revision).for_implementation(self.kind);
+        let resolved_op = op.resolve_revisions(current_revision);
         let mut reply = match resolved_op {
             DifferentialOp::Watch(stream, request) => self.create_watcher(stream, request).await,
-            DifferentialOp::WatchNegativeRevision(request) => {
-                self.watch_negative_revision(request).await
-            }
             DifferentialOp::CancelWatch(stream, watch_id) => {
                 self.cancel_watcher(stream, watch_id).await
             }
@@ -197,34 +192,6 @@ impl MemberConnection {
             });
         }
         OpReply::Done
-    }
-
-    /// Checks how Mainstay rejects a negative start revision. Upstream 3.5 would accept it, so its
-    /// reply is replaced by the one that 3.7 gives (known difference `negative-watch-start`).
-    async fn watch_negative_revision(&mut self, request: pb::WatchCreateRequest) -> OpReply {
-        let rejection = pb::WatchResponse {
-            header: Some(pb::ResponseHeader { revision: self.revision, ..Default::default() }),
-            watch_id: -1,
-            created: true,
-            canceled: true,
-            cancel_reason: "etcdserver: mvcc: required revision has been compacted".to_owned(),
-            ..pb::WatchResponse::default()
-        };
-        if self.kind == EtcdKind::Upstream {
-            return OpReply::Watch(Box::new(rejection));
-        }
-
-        let stream = RecordingWatchStream::open(self.stubs.watch.clone());
-        match stream.create_watcher(request, TIMEOUT).await {
-            Some(mut response) => {
-                if let Some(header) = &mut response.header {
-                    *header =
-                        pb::ResponseHeader { revision: header.revision, ..Default::default() };
-                }
-                OpReply::Watch(Box::new(response))
-            }
-            None => OpReply::Missing("no response to a negative start revision".to_owned()),
-        }
     }
 
     async fn cancel_watcher(&mut self, stream_index: usize, watch_id: i64) -> OpReply {
@@ -385,6 +352,9 @@ async fn send_request(
         DifferentialOp::Range(request) => {
             OpReply::Range(stubs.kv.range(request).await?.into_inner())
         }
+        DifferentialOp::RangeStream(request) => {
+            merge_range_chunks(stubs.kv.range_stream(request).await?.into_inner()).await?
+        }
         DifferentialOp::Put(request) => OpReply::Put(stubs.kv.put(request).await?.into_inner()),
         DifferentialOp::Delete(request) => {
             OpReply::Delete(stubs.kv.delete_range(request).await?.into_inner())
@@ -421,4 +391,21 @@ async fn send_request(
         }
         other => OpReply::Missing(format!("{other} cannot be sent as a single request")),
     })
+}
+
+/// Merges the chunks of a `RangeStream` (known difference `range-chunks`). All but the last must
+/// contain only key-value pairs (semantics 2.17).
+async fn merge_range_chunks(
+    mut chunks: tonic::Streaming<pb::RangeStreamResponse>,
+) -> Result<OpReply, tonic::Status> {
+    let mut kvs = Vec::new();
+    let mut last_chunk = pb::RangeResponse::default();
+    while let Some(message) = chunks.message().await? {
+        if last_chunk != pb::RangeResponse::default() {
+            return Ok(OpReply::Missing(format!("the stream continued after {last_chunk:?}")));
+        }
+        last_chunk = message.range_response.unwrap_or_default();
+        kvs.append(&mut last_chunk.kvs);
+    }
+    Ok(OpReply::Range(pb::RangeResponse { kvs, ..last_chunk }))
 }

@@ -87,7 +87,8 @@ impl OpGenerator {
 
     fn random_read(&mut self) -> DifferentialOp {
         match self.rng.below(1000) {
-            0..760 => DifferentialOp::Range(self.random_range(true)),
+            0..560 => DifferentialOp::Range(self.random_range()),
+            560..760 => DifferentialOp::RangeStream(self.random_range()),
             760..860 => DifferentialOp::Txn(self.random_read_only_txn()),
             860..920 => DifferentialOp::TimeToLive(pb::LeaseTimeToLiveRequest {
                 id: self.random_lease_id(),
@@ -124,10 +125,7 @@ impl OpGenerator {
                 id: self.random_any_lease_id(),
             }),
             915..930 => self.random_alarm(),
-            930..965 => self.random_watch(),
-            965..968 => {
-                DifferentialOp::WatchNegativeRevision(self.random_negative_revision_watch())
-            }
+            930..968 => self.random_watch(),
             968..990 => {
                 let id = self.rng.between(-1, 8);
                 DifferentialOp::CancelWatch(self.random_stream_index(), id)
@@ -233,7 +231,7 @@ impl OpGenerator {
         }
     }
 
-    fn random_range(&mut self, allow_invalid_sort: bool) -> pb::RangeRequest {
+    fn random_range(&mut self) -> pb::RangeRequest {
         let (key, range_end) = self.random_key_range();
         let is_sorted = self.rng.chance(1, 4);
         let mut request = pb::RangeRequest {
@@ -257,7 +255,7 @@ impl OpGenerator {
             max_create_revision: self.random_revision_filter(),
         };
 
-        if allow_invalid_sort && self.rng.chance(1, 80) {
+        if self.rng.chance(1, 80) {
             request.sort_order = self.rng.pick(&[0, 3, -1, 99]);
             request.sort_target = self.rng.pick(&[0, 5, -1, 99]);
         }
@@ -334,7 +332,7 @@ impl OpGenerator {
         let success_count = random_count(&mut self.rng);
         let failure_count = random_count(&mut self.rng);
         let random_range_op = |generator: &mut OpGenerator| pb::RequestOp {
-            request: Some(Request::RequestRange(generator.random_range(true))),
+            request: Some(Request::RequestRange(generator.random_range())),
         };
 
         pb::TxnRequest {
@@ -349,9 +347,7 @@ impl OpGenerator {
         // overlap check treats the range end "\0" as an ordinary key. So a transaction may use
         // one or the other, but never both.
         let allow_ignore_flags = self.rng.chance(1, 2);
-        // Do not nest while an alarm is active; see the known difference `cost-of-nested-puts`.
-        let depth = if self.pending_disarms.is_empty() { 0 } else { TXN_DEPTH_MAX };
-        self.random_txn_at_depth(depth, allow_ignore_flags)
+        self.random_txn_at_depth(0, allow_ignore_flags)
     }
 
     fn random_txn_at_depth(&mut self, depth: u32, allow_ignore_flags: bool) -> pb::TxnRequest {
@@ -381,7 +377,7 @@ impl OpGenerator {
             65..85 if depth < TXN_DEPTH_MAX => {
                 Some(Request::RequestTxn(self.random_txn_at_depth(depth + 1, allow_ignore_flags)))
             }
-            _ => Some(Request::RequestRange(self.random_range(false))),
+            _ => Some(Request::RequestRange(self.random_range())),
         };
         pb::RequestOp { request }
     }
@@ -439,11 +435,12 @@ impl OpGenerator {
     fn random_watch(&mut self) -> DifferentialOp {
         let stream = self.random_stream_index();
         let mut request = self.random_watch_request();
-        request.start_revision = match self.rng.below(10) {
+        request.start_revision = match self.rng.below(11) {
             _ if stream == FUTURE_STREAM => relative_revision(self.rng.between(1, 15)),
             0..4 => 0,
             4..8 => relative_revision(-self.rng.between(0, 60)),
             8 => relative_revision(1),
+            9 => self.rng.pick(&[-1, i64::MIN]),
             _ => self.rng.between(1, 3),
         };
 
@@ -452,12 +449,6 @@ impl OpGenerator {
             request.start_revision = relative_revision(0);
         }
         DifferentialOp::Watch(stream, request)
-    }
-
-    fn random_negative_revision_watch(&mut self) -> pb::WatchCreateRequest {
-        let mut request = self.random_watch_request();
-        request.start_revision = self.rng.pick(&[-1, i64::MIN]);
-        request
     }
 }
 

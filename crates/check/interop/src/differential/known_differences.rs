@@ -1,7 +1,6 @@
 //! Known differences between Mainstay and upstream etcd, and why each is accepted.
 //!
-//! The test runs against etcd 3.5.16 whereas Mainstay follows 3.7.1, so some differences are
-//! intentional. Any difference that is not listed here is a bug.
+//! Any difference that is not listed here is a bug.
 //!
 //! Throughout this file, `left` is part of Mainstay's reply and `right` is its upstream
 //! counterpart.
@@ -75,19 +74,9 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: "keys-only-lease",
-        reason: "3.7 serves keys_only from the index, which has no lease IDs; 3.5 returns them",
+        reason: "upstream omits the lease from a keys-only range unless it sorts by value, which \
+                 is a bug of 3.7 (semantics 2.8)",
         handling: DifferenceHandling::Normalize(normalize_keys_only_lease),
-    },
-    KnownDifference {
-        name: "hash-revision",
-        reason: "HashKVResponse.hash_revision is new in 3.6",
-        handling: DifferenceHandling::Normalize(normalize_hash_revision),
-    },
-    KnownDifference {
-        name: "unknown-sort-option",
-        reason: "3.7 rejects undefined sort orders and targets; 3.5 accepts such orders and \
-                 panics on such targets, so they are removed from its requests",
-        handling: DifferenceHandling::Normalize(normalize_unknown_sort_option),
     },
     KnownDifference {
         name: "ties",
@@ -96,29 +85,23 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
         handling: DifferenceHandling::Normalize(normalize_sort_ties),
     },
     KnownDifference {
-        name: "order-of-txn-checks",
-        reason: "if several operations of a txn fail at apply time, 3.5 checks puts (key, then \
-                 lease) before ranges; 3.7 checks in request order (lease, then key)",
-        handling: DifferenceHandling::Normalize(normalize_txn_check_order),
+        name: "sorted-range-stream",
+        reason: "given a sort target without an order, upstream's RangeStream skips and repeats \
+                 keys after the first chunk, also in its count; Mainstay counts correctly, and \
+                 fails if it needs a second chunk (semantics 2.14)",
+        handling: DifferenceHandling::Normalize(normalize_sorted_range_stream),
+    },
+    KnownDifference {
+        name: "range-chunks",
+        reason: "Mainstay's RangeStream chunks grow faster (semantics 2.15), so the client merges \
+                 them",
+        handling: DifferenceHandling::AvoidedByClient,
     },
     KnownDifference {
         name: "hash-while-compacting",
         reason: "if no key exists at the revision, etcd's HashKV includes every row that the \
                  background compaction has not deleted yet, so the client waits for each \
                  compaction to finish",
-        handling: DifferenceHandling::AvoidedByClient,
-    },
-    KnownDifference {
-        name: "cost-of-nested-puts",
-        reason: "under a NOSPACE alarm, 3.7 rejects a txn with nested puts whereas 3.5 checks \
-                 only top-level puts, so the data would diverge; no nested txn is sent while an \
-                 alarm is active",
-        handling: DifferenceHandling::AvoidedByClient,
-    },
-    KnownDifference {
-        name: "negative-watch-start",
-        reason: "3.7 rejects a negative start revision; 3.5 treats it as compacted or as the \
-                 start of the history, so only Mainstay receives the request",
         handling: DifferenceHandling::AvoidedByClient,
     },
     KnownDifference {
@@ -130,8 +113,8 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         name: "progress-answers",
         reason: "a progress request is ignored while a watcher lags, so the number of retries \
-                 depends on timing; 3.5 responds even if a watcher starts at a future revision, \
-                 so streams with such watchers get no progress requests",
+                 depends on timing; it is also ignored while a watcher's start revision is in the \
+                 future, so streams with such watchers get no progress requests",
         handling: DifferenceHandling::AvoidedByClient,
     },
 ];
@@ -290,7 +273,11 @@ fn visit_ranges(
     normalize: fn(&pb::RangeRequest, &mut pb::RangeResponse, &mut pb::RangeResponse),
 ) {
     match (op, &mut mainstay.reply, &mut upstream.reply) {
-        (DifferentialOp::Range(request), OpReply::Range(left), OpReply::Range(right)) => {
+        (
+            DifferentialOp::Range(request) | DifferentialOp::RangeStream(request),
+            OpReply::Range(left),
+            OpReply::Range(right),
+        ) => {
             normalize(request, left, right);
         }
         (DifferentialOp::Txn(request), OpReply::Txn(left), OpReply::Txn(right)) => {
@@ -338,50 +325,13 @@ fn normalize_keys_only_lease(
     visit_ranges(op, mainstay, upstream, |request, left, right| {
         let value_target = pb::range_request::SortTarget::Value as i32;
         if request.keys_only && request.sort_target != value_target {
-            for (left, right) in left.kvs.iter().zip(&mut right.kvs) {
-                if left.lease == 0 {
-                    right.lease = 0;
+            for (left, right) in left.kvs.iter_mut().zip(&right.kvs) {
+                if right.lease == 0 {
+                    left.lease = 0;
                 }
             }
         }
     });
-}
-
-fn normalize_hash_revision(
-    op: &DifferentialOp,
-    mainstay: &mut OpOutcome,
-    upstream: &mut OpOutcome,
-) {
-    let DifferentialOp::HashKv(request) = op else { return };
-    if let (OpReply::HashKv(left), OpReply::HashKv(right)) =
-        (&mut mainstay.reply, &mut upstream.reply)
-    {
-        let current_revision = left.header.as_ref().map_or(0, |header| header.revision);
-        let expected_revision =
-            if request.revision == 0 { current_revision } else { request.revision };
-        if right.hash_revision == 0 && left.hash_revision == expected_revision {
-            left.hash_revision = 0;
-        }
-    }
-}
-
-fn normalize_unknown_sort_option(
-    op: &DifferentialOp,
-    mainstay: &mut OpOutcome,
-    upstream: &mut OpOutcome,
-) {
-    if !op.has_unknown_sort() {
-        return;
-    }
-
-    let rejection = OpReply::Failed {
-        code: tonic::Code::InvalidArgument.into(),
-        message: "etcdserver: invalid sort option".to_owned(),
-    };
-    // Upstream was sent the request without the invalid option, so its reply is irrelevant.
-    if mainstay.reply == rejection {
-        upstream.reply = rejection;
-    }
 }
 
 fn normalize_sort_ties(op: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
@@ -429,26 +379,25 @@ fn sort_key(target: i32, kv: &mvccpb::KeyValue) -> (i64, &[u8]) {
     }
 }
 
-fn normalize_txn_check_order(
+fn normalize_sorted_range_stream(
     op: &DifferentialOp,
     mainstay: &mut OpOutcome,
     upstream: &mut OpOutcome,
 ) {
-    let apply_errors = [
-        "etcdserver: requested lease not found",
-        "etcdserver: key not found",
-        "etcdserver: mvcc: required revision has been compacted",
-        "etcdserver: mvcc: required revision is a future revision",
-    ];
-    let is_apply_error = |reply: &OpReply| match reply {
-        OpReply::Failed { message, .. } => apply_errors.contains(&message.as_str()),
-        _ => false,
-    };
+    let DifferentialOp::RangeStream(request) = op else { return };
+    let OpReply::Range(right) = &mut upstream.reply else { return };
+    if request.sort_target == 0 {
+        return;
+    }
 
-    if matches!(op, DifferentialOp::Txn(_))
-        && is_apply_error(&mainstay.reply)
-        && is_apply_error(&upstream.reply)
-    {
-        upstream.reply = mainstay.reply.clone();
+    match &mainstay.reply {
+        OpReply::Range(left) if left.more => right.count = left.count,
+        OpReply::Failed { message, .. }
+            if message == "RangeStream does not support custom sort orders"
+                && right.kvs.len() > 1 =>
+        {
+            upstream.reply = mainstay.reply.clone();
+        }
+        _ => {}
     }
 }

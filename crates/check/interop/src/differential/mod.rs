@@ -30,7 +30,7 @@ pub use shrink::shrink;
 pub use stats::DifferentialStats;
 pub use stream::WatchStreamItem;
 
-use crate::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
+use crate::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamVersion};
 use connection::MemberConnection;
 
 /// Number of operations that are sent before their replies are compared.
@@ -103,6 +103,7 @@ impl MemberPair {
         let directory = TestDirectory::new("differential");
         let start_member = |kind: EtcdKind, name: &str| {
             LaunchSpec::new(kind, &directory.path().join(name))
+                .with_upstream(UpstreamVersion::default())
                 .flag("--unsafe-no-fsync")
                 .flag("--log-level=error")
                 .run()

@@ -9,8 +9,6 @@ use mainstay_proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
 
-use crate::EtcdKind;
-
 /// A relative revision is encoded as this base plus its offset from the current revision.
 const RELATIVE_BASE: i64 = 1 << 40;
 /// Numbers further than this from [`RELATIVE_BASE`] are absolute revisions.
@@ -39,6 +37,8 @@ fn resolve_revision(revision: &mut i64, current_revision: i64) {
 pub enum DifferentialOp {
     /// `KV/Range`.
     Range(pb::RangeRequest),
+    /// `KV/RangeStream`.
+    RangeStream(pb::RangeRequest),
     /// `KV/Put`.
     Put(pb::PutRequest),
     /// `KV/DeleteRange`.
@@ -68,8 +68,6 @@ pub enum DifferentialOp {
     Alarm(pb::AlarmRequest),
     /// Creates a watcher on the stream with the given index.
     Watch(usize, pb::WatchCreateRequest),
-    /// Creates a watcher with a negative start revision, on a separate stream.
-    WatchNegativeRevision(pb::WatchCreateRequest),
     /// Cancels a watcher, given by stream index and watch ID, after every watcher is up to date.
     CancelWatch(usize, i64),
     /// Closes a stream after every watcher is up to date. The next watch on it reopens it.
@@ -84,7 +82,9 @@ impl DifferentialOp {
     pub(crate) fn resolve_revisions(&self, current_revision: i64) -> DifferentialOp {
         let mut op = self.clone();
         match &mut op {
-            DifferentialOp::Range(request) => resolve_range_revisions(request, current_revision),
+            DifferentialOp::Range(request) | DifferentialOp::RangeStream(request) => {
+                resolve_range_revisions(request, current_revision);
+            }
             DifferentialOp::Txn(request) => resolve_txn_revisions(request, current_revision),
             DifferentialOp::Compact(request) => {
                 resolve_revision(&mut request.revision, current_revision)
@@ -93,42 +93,23 @@ impl DifferentialOp {
                 resolve_revision(&mut request.revision, current_revision)
             }
             DifferentialOp::Watch(stream, request) => {
-                // Negative start revisions have their own operation, and future ones have their
-                // own stream; see the known difference `progress-answers`.
+                // Future start revisions have their own stream; see the known difference
+                // `progress-answers`.
                 resolve_revision(&mut request.start_revision, current_revision);
                 let max_start_revision =
                     if *stream == FUTURE_STREAM { i64::MAX } else { current_revision + 1 };
-                request.start_revision = request.start_revision.clamp(0, max_start_revision);
+                request.start_revision = request.start_revision.min(max_start_revision);
             }
             _ => {}
         }
         op
     }
 
-    /// Returns the operation as it is sent to a member of this `kind`. Upstream gets no unknown
-    /// sort options; see `unknown-sort-option` in [`super::known_differences`].
-    #[must_use]
-    pub(crate) fn for_implementation(&self, kind: EtcdKind) -> DifferentialOp {
-        let mut op = self.clone();
-        if kind == EtcdKind::Upstream {
-            match &mut op {
-                DifferentialOp::Range(request) => clear_unknown_sort(request),
-                DifferentialOp::Txn(request) => visit_txn_ranges(request, &mut clear_unknown_sort),
-                _ => {}
-            }
-        }
-        op
-    }
-
-    /// Returns whether the operation has an unknown sort order or target.
-    pub(crate) fn has_unknown_sort(&self) -> bool {
-        self.for_implementation(EtcdKind::Upstream) != *self
-    }
-
     /// Returns whether the operation is a read, whose order among other reads does not matter.
     pub(crate) fn is_read(&self) -> bool {
         match self {
             DifferentialOp::Range(_)
+            | DifferentialOp::RangeStream(_)
             | DifferentialOp::TimeToLive(_)
             | DifferentialOp::Leases
             | DifferentialOp::HashKv(_)
@@ -194,15 +175,6 @@ fn visit_txn_ranges(request: &mut pb::TxnRequest, visit: &mut dyn FnMut(&mut pb:
             Some(Request::RequestTxn(nested_txn)) => visit_txn_ranges(nested_txn, visit),
             _ => {}
         }
-    }
-}
-
-fn clear_unknown_sort(request: &mut pb::RangeRequest) {
-    if pb::range_request::SortOrder::try_from(request.sort_order).is_err() {
-        request.sort_order = 0;
-    }
-    if pb::range_request::SortTarget::try_from(request.sort_target).is_err() {
-        request.sort_target = 0;
     }
 }
 

@@ -17,7 +17,7 @@ pub enum OpReply {
         /// The status message, which clients may match on.
         message: String,
     },
-    /// Reply to `Range`.
+    /// Reply to `Range`, or the merged chunks of a `RangeStream`.
     Range(pb::RangeResponse),
     /// Reply to `Put`.
     Put(pb::PutResponse),
@@ -43,8 +43,6 @@ pub enum OpReply {
     Members(pb::MemberListResponse),
     /// Reply to `Alarm`.
     Alarm(pb::AlarmResponse),
-    /// Reply to a watch request that is expected to be rejected.
-    Watch(Box<pb::WatchResponse>),
     /// Replies to an operation that consists of several requests.
     Multiple(Vec<OpReply>),
     /// The operation has no direct reply. Its effects show up in a later [`OpOutcome::deliveries`].
@@ -85,7 +83,6 @@ impl OpReply {
             OpReply::HashKv(response) => response.header.as_mut(),
             OpReply::Members(response) => response.header.as_mut(),
             OpReply::Alarm(response) => response.header.as_mut(),
-            OpReply::Watch(response) => response.header.as_mut(),
             OpReply::Multiple(_) | OpReply::Failed { .. } | OpReply::Done | OpReply::Missing(_) => {
                 None
             }

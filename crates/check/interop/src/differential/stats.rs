@@ -89,6 +89,7 @@ impl fmt::Display for DifferentialStats {
 fn op_label(op: &DifferentialOp) -> &'static str {
     match op {
         DifferentialOp::Range(_) => "range",
+        DifferentialOp::RangeStream(_) => "range stream",
         DifferentialOp::Put(_) => "put",
         DifferentialOp::Delete(_) => "delete",
         DifferentialOp::Txn(_) if op.is_read() => "read-only txn",
@@ -103,7 +104,7 @@ fn op_label(op: &DifferentialOp) -> &'static str {
         DifferentialOp::HashKv(_) => "hash",
         DifferentialOp::Members(_) => "members",
         DifferentialOp::Alarm(_) => "alarm",
-        DifferentialOp::Watch(..) | DifferentialOp::WatchNegativeRevision(_) => "watch",
+        DifferentialOp::Watch(..) => "watch",
         DifferentialOp::CancelWatch(..) => "cancel a watcher",
         DifferentialOp::CloseStream(_) => "close a watch stream",
         DifferentialOp::WaitForWatchers => "wait for watchers",

@@ -101,6 +101,21 @@ fn comparison_ignores_order_of_ties_in_large_sorted_ranges() {
 }
 
 #[test]
+fn comparison_accepts_missing_lease_only_in_upstream_keys_only_range() {
+    let outcome_with_lease = |lease| {
+        let kvs = vec![mvccpb::KeyValue { lease, ..Default::default() }];
+        outcome_with_reply(OpReply::Range(pb::RangeResponse { kvs, ..Default::default() }))
+    };
+    let keys_only =
+        DifferentialOp::Range(pb::RangeRequest { keys_only: true, ..Default::default() });
+    let with_values = DifferentialOp::Range(pb::RangeRequest::default());
+
+    assert!(find_difference(&keys_only, outcome_with_lease(7), outcome_with_lease(0)).is_none());
+    assert!(find_difference(&keys_only, outcome_with_lease(0), outcome_with_lease(7)).is_some());
+    assert!(find_difference(&with_values, outcome_with_lease(7), outcome_with_lease(0)).is_some());
+}
+
+#[test]
 fn comparison_reports_hash_kv_mismatch_at_compact_revision() {
     let op = DifferentialOp::HashKv(pb::HashKvRequest { revision: 4 });
     let hash_outcome = |hash, compact_revision| {

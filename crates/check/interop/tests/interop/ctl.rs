@@ -122,7 +122,6 @@ impl EtcdctlSession {
         let mut command = long_timeouts::etcdctl(&self.etcdctl_path);
         command
             .args(line.split(' ').filter(|word| !word.is_empty()))
-            .env("ETCDCTL_API", "3")
             .envs(step.env.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -151,7 +150,6 @@ impl EtcdctlSession {
             .arg(format!("--endpoints={}", self.member.endpoint()))
             .arg("--")
             .args(trailing_args.split(' '))
-            .env("ETCDCTL_API", "3")
             .envs(step.env.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

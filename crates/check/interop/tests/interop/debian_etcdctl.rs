@@ -1,4 +1,4 @@
-//! Runs Debian's etcdctl 3.5.16 and 3.4 against both Mainstay and etcd 3.5.16. Each command must
+//! Runs Debian's etcdctl 3.5.16 and 3.4 against both Mainstay and upstream etcd. Each command must
 //! print the same output for both, including ids. Only the version may differ.
 
 use crate::ctl::{EtcdctlStep, StepOutput, run_steps, step, step_until_lines, step_with_input};
@@ -151,19 +151,19 @@ fn cluster_steps() -> Vec<EtcdctlStep> {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn etcdctl_3_5_prints_same_kv_output_for_both_servers() {
-    assert_output_matches_upstream(UpstreamBinary::Etcdctl, &kv_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl35, &kv_steps());
 }
 
 #[test]
 #[ignore = "needs upstream etcd"]
 fn etcdctl_3_5_prints_same_watch_and_lease_output_for_both_servers() {
-    assert_output_matches_upstream(UpstreamBinary::Etcdctl, &watch_and_lease_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl35, &watch_and_lease_steps());
 }
 
 #[test]
 #[ignore = "needs upstream etcd"]
 fn etcdctl_3_5_prints_same_cluster_output_for_both_servers() {
-    assert_output_matches_upstream(UpstreamBinary::Etcdctl, &cluster_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl35, &cluster_steps());
 }
 
 #[test]

@@ -10,7 +10,16 @@ use mainstay_interop::differential::{
     OpReply, WatchStreamItem, run, shrink,
 };
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::gate_or_soak;
+use mainstay_testing::{UpstreamBinary, gate_or_soak, require_upstream_binary};
+
+/// nextest runs this test first and alone, so that the build counts against no other's timeouts.
+#[test]
+#[ignore = "needs Go"]
+fn upstream_binaries_build_and_report_pinned_version() {
+    for binary in [UpstreamBinary::Etcd, UpstreamBinary::Etcdctl, UpstreamBinary::Etcdutl] {
+        require_upstream_binary(binary);
+    }
+}
 
 fn assert_matches_upstream(seed: u64, op_count: u64) {
     let plan = DifferentialPlan {
@@ -24,6 +33,7 @@ fn assert_matches_upstream(seed: u64, op_count: u64) {
 
     let report = run(plan, |line| eprintln!("{line}"));
     eprintln!("{report}, from seed {seed}");
+    eprintln!("{}", report.stats);
     assert!(report.differences.is_empty(), "{}", report.differences.join("\n"));
     assert_eq!(report.ops, op_count, "every operation must get a response");
 }

@@ -181,7 +181,6 @@ fn check_reads_with_damaged_db_page(etcdctl: &Path, expected_error: &str) {
     assert_eq!(status.code(), tonic::Code::DataLoss, "{status}");
 
     let output = long_timeouts::etcdctl(etcdctl)
-        .env("ETCDCTL_API", "3")
         .args(["--endpoints", &member.endpoint(), "get", "k0007"])
         .output()
         .expect("the process runs");

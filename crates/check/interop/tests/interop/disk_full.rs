@@ -330,7 +330,7 @@ fn disk_reserve_is_not_allocated_on_tmpfs() {
     assert_eq!(scrape_metric(&member, "mainstay_disk_reserve_bytes"), 0.0);
 }
 
-/// Documents how etcd 3.5.16 handles a full disk. Startup on the full disk is not tested,
+/// Documents how upstream etcd handles a full disk. Startup on the full disk is not tested,
 /// because upstream may then keep running, for example on the free pages of its db.
 #[test]
 #[ignore = "needs root and upstream etcd"]

@@ -1,7 +1,5 @@
-//! Compares Mainstay's etcdctl with Debian's etcdctl 3.5.16, each against a fresh Mainstay member.
-//! The same command line must produce identical output.
-//!
-//! Where 3.7 differs from 3.5, Mainstay follows 3.7. [`ACCEPTED_DIFFERENCES`] lists these cases.
+//! Compares Mainstay's etcdctl with upstream's, each against a fresh Mainstay member. The same
+//! command line must produce identical output, except for [`ACCEPTED_DIFFERENCES`].
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -15,30 +13,13 @@ use mainstay_interop::{
     require_upstream_binary,
 };
 
-/// Columns: command line, a substring of the 3.5.16 output, a substring of Mainstay's output, and
+/// Columns: command line, a substring of upstream's output, a substring of Mainstay's output, and
 /// the reason why the outputs differ.
 const ACCEPTED_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
-    ("nonsense", "Error: unknown", "Error: unknown", "3.5 prints the error twice"),
-    ("get a --nope", "Error: unknown flag", "Error: unknown flag", "3.7's help goes to stderr"),
-    ("get a --limit x", "strconv.ParseInt", "strconv.ParseInt", "3.7's help goes to stderr"),
-    ("get a -w", "flag needs an", "flag needs an", "3.7's help goes to stderr"),
-    ("snapshot save", "one argument", "one argument <filename>", "3.7 changed the message"),
-    ("snapshot save $FILE", "Snapshot saved", "Server version 3.7", "3.7 prints the version"),
+    ("get a --nope", "Error: unknown flag", "Error: unknown flag", "the help text differs"),
+    ("get a --limit x", "strconv.ParseInt", "strconv.ParseInt", "the help text differs"),
     ("snapshot save $FILE/x/y", "could not open", "could not open", "OS error text differs"),
     ("lease", "lease", "lease", "Mainstay has its own help text"),
-    ("defrag", "Finished", "took T", "3.7 prints the duration"),
-    ("defrag --cluster", "Finished", "took T", "3.7 prints the duration"),
-    ("member list -w fields", "\"Revision\" : 0", "\"ClientURL\"", "3.7 omits unset fields"),
-    ("watch w --rev 2 -w fields", "\"Revision\" : 0", "RaftTerm", "3.7 omits unset fields"),
-    ("member list --hex -w json", "clientURLS", "clientURLs", "3.7 fixes the spelling"),
-    ("member list --hex -w fields", "PeerURL", "PeerURL", "3.7 also shows these in hex"),
-    ("get a -w fields --hex", "Lease", "Lease", "3.7 also shows these in hex"),
-    ("get k --prefix --hex -w fields", "Lease", "Lease", "3.7 also shows these in hex"),
-    ("del k --prefix --prev-kv --hex -w fields", "PrevKey", "PrevKey", "3.7 also shows ids in hex"),
-    ("endpoint hashkv", ", ", ", ", "3.7 adds the hash revision"),
-    ("endpoint hashkv -w json", "HashKV", "HashKV", "3.7 adds the hash revision"),
-    ("endpoint hashkv -w fields", "Hash", "HashRevision", "3.7 adds the hash revision"),
-    ("endpoint hashkv -w table", "HASH", "HASH REVISION", "3.7 adds the hash revision"),
 ];
 
 fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[StepOutput]) {
@@ -53,10 +34,7 @@ fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[Ste
             Some((_, upstream_text, mainstay_text, _)) => {
                 output_contains(upstream, upstream_text) && output_contains(mainstay, mainstay_text)
             }
-            None => {
-                normalize_output(&upstream.stdout) == normalize_output(&mainstay.stdout)
-                    && upstream.stderr == mainstay.stderr
-            }
+            None => upstream.stdout == mainstay.stdout && upstream.stderr == mainstay.stderr,
         };
         if !texts_match || upstream.code != mainstay.code {
             mismatches.push(format!("upstream: {upstream:#?}\nMainstay: {mainstay:#?}"));
@@ -65,24 +43,6 @@ fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[Ste
 
     assert!(mismatches.is_empty(), "{} differ:\n{}", mismatches.len(), mismatches.join("\n"));
     assert_eq!(upstream_outputs.len(), mainstay_outputs.len());
-}
-
-/// Hides two differences from 3.5: etcdctl 3.7 draws tables with box characters, and prints why a
-/// watch was canceled.
-fn normalize_output(text: &str) -> String {
-    let text = text.replace(",\"CancelReason\":\"\"", "");
-    let text = text.replace(
-        ",\"CancelReason\":\"etcdserver: mvcc: required revision has been compacted\"",
-        "",
-    );
-
-    let to_ascii = |c| match c {
-        '─' => '-',
-        '│' => '|',
-        '┌' | '┬' | '┐' | '├' | '┼' | '┤' | '└' | '┴' | '┘' => '+',
-        c => c,
-    };
-    text.chars().map(to_ascii).collect()
 }
 
 /// Runs `steps` with both etcdctl binaries. Reusing the ports gives both members the same IDs.
@@ -120,6 +80,8 @@ fn etcdctl_put_get_del_match_upstream_in_all_formats() {
         "get k --prefix --order descend --sort-by modify",
         "get k --prefix --sort-by VALUE --order ASCEND",
         "get k --prefix --sort-by version",
+        "get k --prefix --stream",
+        "get k --prefix --min-mod-rev 4 --max-create-rev 4",
         "get k1 --rev 3",
         "get k1 --consistency s",
         "get k --prefix --hex",
@@ -274,7 +236,7 @@ fn etcdctl_lease_matches_upstream_in_all_formats() {
 fn etcdctl_cluster_commands_match_upstream_in_all_formats() {
     let mut steps = steps_in_all_formats(&["put a 1", "member list", "alarm list"]);
     steps.extend([
-        // `-w fields` is omitted because it makes 3.5 panic when no alarm is active.
+        step("alarm disarm -w fields"),
         step("alarm disarm"),
         step("alarm disarm -w json"),
         step("alarm disarm -w protobuf"),
@@ -322,6 +284,8 @@ fn etcdctl_compaction_and_usage_errors_match_upstream() {
         step("get a b --prefix"),
         step("get a --prefix --from-key"),
         step("get a --keys-only --count-only"),
+        step("get a --min-mod-rev 5 --max-mod-rev 3"),
+        step("get a --stream --order descend"),
         step("get a --order x"),
         step("get a --sort-by x"),
         step("get a --consistency x"),
@@ -372,8 +336,8 @@ fn etcdctl_reads_flags_from_environment() {
 
 #[test]
 #[ignore = "needs upstream etcd"]
-fn upstream_etcdctl_reads_snapshot_saved_by_mainstay_etcdctl() {
-    let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
+fn etcdctl_3_5_reads_snapshot_saved_by_mainstay_etcdctl() {
+    let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl35);
     let mut session =
         EtcdctlSession::new(&mainstay_binary("etcdctl"), EtcdKind::Mainstay, free_ports());
     for n in 0..20 {
@@ -398,31 +362,18 @@ fn upstream_etcdctl_reads_snapshot_saved_by_mainstay_etcdctl() {
 
 #[test]
 #[ignore = "needs upstream etcd"]
-fn etcdctl_endpoint_status_includes_all_3_5_fields() {
+fn etcdctl_endpoint_status_matches_upstream_in_all_formats() {
     let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
     let mut session = EtcdctlSession::new(&upstream_etcdctl, EtcdKind::Mainstay, free_ports());
     session.run_step(&step("put a 1"));
 
-    let upstream_output = session.run_step(&step("endpoint status -w json"));
-    let mainstay_output =
-        session.use_etcdctl(&mainstay_binary("etcdctl")).run_step(&step("endpoint status -w json"));
-    let parse_first_status = |output: &StepOutput| -> serde_json::Value {
-        let statuses: serde_json::Value = serde_json::from_str(&output.stdout).expect("valid JSON");
-        statuses[0].clone()
-    };
-    let upstream_status = parse_first_status(&upstream_output);
-    let mainstay_status = parse_first_status(&mainstay_output);
+    // The database stops changing once the put is committed to it.
+    session.run_step(&step("defrag"));
 
-    assert_eq!(upstream_status["Endpoint"], mainstay_status["Endpoint"]);
-    for (name, value) in upstream_status["Status"].as_object().expect("an object") {
-        assert_eq!(value, &mainstay_status["Status"][name], "{name}");
-    }
-
-    for (format, column_count) in [("simple", 16), ("table", 17)] {
-        let output = session.run_step(&step(&format!("endpoint status -w {format}")));
-        let row = output.stdout.lines().nth(if format == "table" { 3 } else { 0 });
-        let separator_count = row.expect("the output has a data row").matches([',', '│']).count();
-        assert_eq!(separator_count + usize::from(format == "simple"), column_count, "{output:?}");
+    for step in steps_in_all_formats(&["endpoint status"]) {
+        let upstream_output = session.use_etcdctl(&upstream_etcdctl).run_step(&step);
+        let mainstay_output = session.use_etcdctl(&mainstay_binary("etcdctl")).run_step(&step);
+        assert_eq!(upstream_output, mainstay_output);
     }
 }
 
@@ -482,6 +433,22 @@ fn etcdctl_supports_flags_added_after_3_5() {
         (output.code, output.stderr.as_str()),
         (Some(3), "Error: invalid txn request: get a --nope\n")
     );
+}
+
+/// Upstream would skip or repeat keys (semantics 2.14).
+#[test]
+fn sorted_range_stream_fails_if_it_needs_second_chunk() {
+    let mut session =
+        EtcdctlSession::new(&mainstay_binary("etcdctl"), EtcdKind::Mainstay, free_ports());
+    let sorted_get = step("get k --prefix --stream --sort-by modify --print-value-only");
+    for n in (0..10).rev() {
+        session.run_step(&step(&format!("put k{n} {n}")));
+    }
+    assert_eq!(session.run_step(&sorted_get).stdout.replace('\n', ""), "9876543210");
+
+    session.run_step(&step("put kx x"));
+    let output = session.run_step(&sorted_get);
+    assert!(output.stderr.contains("does not support custom sort orders"), "{output:?}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Runs the user and role commands of both etcdctl binaries (Mainstay's and Debian's 3.5.16)
-//! against Mainstay and etcd 3.5.16. The same command line must produce the same output.
+//! Runs the user and role commands of both etcdctl binaries (Mainstay's and upstream's)
+//! against Mainstay and upstream etcd. The same command line must produce the same output.
 
 use crate::ctl::{EtcdctlStep, StepOutput, run_steps, step, step_with_input};
 use crate::long_timeouts;

@@ -40,10 +40,7 @@ pub(crate) fn run_etcdctl_line(etcdctl: &Path, line: &str) -> CommandOutput {
 /// Builds an etcdctl command from the space-separated arguments in `line`.
 pub(crate) fn build_etcdctl_command(etcdctl: &Path, line: &str) -> Command {
     let mut command = long_timeouts::etcdctl(etcdctl);
-    command
-        .args(line.split(' ').filter(|word| !word.is_empty()))
-        .env("ETCDCTL_API", "3")
-        .stdin(Stdio::null());
+    command.args(line.split(' ').filter(|word| !word.is_empty())).stdin(Stdio::null());
     command
 }
 

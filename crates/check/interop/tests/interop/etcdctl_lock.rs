@@ -1,5 +1,5 @@
 //! Compares `lock`, `elect`, `make-mirror`, `check` and `completion` between Mainstay's etcdctl and
-//! Debian's etcdctl 3.5.16, against one Mainstay member.
+//! upstream's, against one Mainstay member.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};

@@ -1,8 +1,6 @@
-//! Compares Mainstay's etcdctl and server with upstream 3.5.16 on three-member clusters. The
-//! member, leader and endpoint commands must print the same output, apart from durations, terms and
-//! the IDs of added members.
-//!
-//! Where 3.7 differs from 3.5, Mainstay follows 3.7. [`ACCEPTED_DIFFERENCES`] lists these cases.
+//! Compares Mainstay's etcdctl and server with upstream's on three-member clusters. The
+//! member, leader and endpoint commands must print the same output, apart from durations, terms,
+//! patch versions and the IDs of added members.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -14,20 +12,6 @@ use mainstay_testing::MemberPorts;
 use crate::etcdctl_line::{CommandOutput, build_etcdctl_command, eventually, run_etcdctl_line};
 use crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG;
 use mainstay_testing::{UpstreamBinary, require_upstream_binary};
-
-/// A command line prefix, a substring of the 3.5.16 output, a substring of Mainstay's output, and
-/// the reason why the outputs differ. The exit codes must still be equal.
-type AcceptedDifference = (&'static str, &'static str, &'static str, &'static str);
-
-/// Commands for which Mainstay's etcdctl follows 3.7 and differs from 3.5.16.
-const ACCEPTED_DIFFERENCES: &[AcceptedDifference] = &[
-    ("member add m4 --learner", "added to", "added as learner to", "3.7 mentions the learner"),
-    ("member list -w fields", "\"Revision\" : 0", "\"ClientURL\"", "3.7 omits unset fields"),
-    ("member list --hex -w json", "clientURLS", "clientURLs", "3.7 fixes the spelling"),
-    ("member remove $M4 --hex -w json", "r_id\":", "r_id\":\"", "3.7 also prints this in hex"),
-    ("endpoint hashkv --cluster -w simple", ", ", ", 0", "3.7 adds the hash revision"),
-    ("endpoint hashkv --cluster -w table", "HASH", "HASH REVISION", "3.7 adds the hash revision"),
-];
 
 /// `$M1` to `$M4` stand for member IDs, `$URL4` for the peer URL of a new member, `$URL1` for a
 /// peer URL that is in use, and `$ALL` for all endpoints.
@@ -186,6 +170,7 @@ impl MemberIds {
             text = mask_number_after(&text, &format!("\"{field}\":"));
         }
         text = mask_number_after(&text, "\"RaftTerm\" : ");
+        text = mask_number_after(&text, "\"version\":\"3.7.");
         mask_durations(&text)
     }
 }
@@ -245,17 +230,6 @@ fn sort_lines(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Converts the table borders of etcdctl 3.7 to the ASCII that 3.5 prints.
-fn replace_box_characters(text: &str) -> String {
-    let to_ascii = |c| match c {
-        '─' => '-',
-        '│' => '|',
-        '┌' | '┬' | '┐' | '├' | '┼' | '┤' | '└' | '┴' | '┘' => '+',
-        c => c,
-    };
-    text.chars().map(to_ascii).collect()
-}
-
 /// Runs `steps` with `etcdctl` against a new cluster, which `setup_etcdctl` prepares and inspects.
 /// The step `kill N` kills the member with index N.
 fn run_steps(
@@ -294,7 +268,7 @@ fn run_steps(
             member_ids.record_added_member(&cluster, setup_etcdctl);
         }
 
-        let stdout = replace_box_characters(&member_ids.mask_output(&output.stdout));
+        let stdout = member_ids.mask_output(&output.stdout);
         let stderr = member_ids.mask_output(&output.stderr);
         outputs.push(CommandOutput {
             code: output.code,
@@ -350,24 +324,11 @@ fn assert_outputs_match(
     steps: &[&str],
     upstream_outputs: &[CommandOutput],
     mainstay_outputs: &[CommandOutput],
-    accepted_differences: &[AcceptedDifference],
 ) {
     let lines = steps.iter().filter(|step| !step.starts_with("kill "));
     let mut mismatches = Vec::new();
     for ((line, upstream), mainstay) in lines.zip(upstream_outputs).zip(mainstay_outputs) {
-        let difference = accepted_differences.iter().find(|(prefix, ..)| line.starts_with(prefix));
-        let is_match = match difference {
-            Some((_, upstream_text, mainstay_text, _)) => {
-                let output_contains = |output: &CommandOutput, text| {
-                    output.stdout.contains(text) || output.stderr.contains(text)
-                };
-                output_contains(upstream, upstream_text)
-                    && output_contains(mainstay, mainstay_text)
-                    && upstream.code == mainstay.code
-            }
-            None => upstream == mainstay,
-        };
-        if !is_match {
+        if upstream != mainstay {
             mismatches.push(format!("{line}\nupstream: {upstream:#?}\nMainstay: {mainstay:#?}"));
         }
     }
@@ -390,11 +351,11 @@ fn compare_etcdctl_with_upstream(steps: &[&str]) {
 
     let upstream_outputs = run_with_etcdctl(&upstream_etcdctl);
     let mainstay_outputs = run_with_etcdctl(&mainstay_binary("etcdctl"));
-    assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, ACCEPTED_DIFFERENCES);
+    assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs);
 }
 
 /// Runs `steps` with upstream etcdctl against an upstream cluster and a Mainstay cluster.
-fn compare_server_with_upstream(steps: &[&str], accepted_differences: &[AcceptedDifference]) {
+fn compare_server_with_upstream(steps: &[&str]) {
     let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
     let ports = [(); 4].map(|()| free_ports());
     let run_against_server =
@@ -402,7 +363,7 @@ fn compare_server_with_upstream(steps: &[&str], accepted_differences: &[Accepted
 
     let upstream_outputs = run_against_server(EtcdKind::Upstream);
     let mainstay_outputs = run_against_server(EtcdKind::Mainstay);
-    assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, accepted_differences);
+    assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs);
 }
 
 #[test]
@@ -430,22 +391,16 @@ fn etcdctl_matches_upstream_with_one_member_down() {
     compare_etcdctl_with_upstream(STEPS_WITHOUT_MEMBER_3);
 }
 
-/// Commands for which Mainstay's server follows 3.7 and differs from 3.5.16.
-const ACCEPTED_MEMBER_DIFFERENCES: &[AcceptedDifference] = &[
-    ("endpoint status --cluster", "3.5.16", "3.7.5", "3.7 reports more fields"),
-    ("endpoint hashkv --cluster", "", "", "3.7 adds the hash revision"),
-];
-
 #[test]
 #[ignore = "needs upstream etcd"]
 fn server_membership_responses_match_upstream() {
-    compare_server_with_upstream(MEMBERSHIP_STEPS, ACCEPTED_MEMBER_DIFFERENCES);
+    compare_server_with_upstream(MEMBERSHIP_STEPS);
 }
 
 #[test]
 #[ignore = "needs upstream etcd"]
 fn server_matches_upstream_with_one_member_down() {
-    compare_server_with_upstream(STEPS_WITHOUT_MEMBER_3, ACCEPTED_MEMBER_DIFFERENCES);
+    compare_server_with_upstream(STEPS_WITHOUT_MEMBER_3);
 }
 
 /// Checks that a single command adds a learner, waits for it to catch up, and promotes it.
@@ -624,7 +579,7 @@ fn learner_serves_only_serializable_reads_and_status_until_promoted() {
     });
 
     let status = run_etcdctl("endpoint status", &learner_endpoint).stdout;
-    assert_eq!(status.split(", ").nth(5), Some("true"), "{status}");
+    assert_eq!(status.split(", ").nth(9), Some("true"), "{status}");
     for unsupported_command in
         ["get k", "put k w", "member list", "lease list", "alarm list", "compaction 2"]
     {

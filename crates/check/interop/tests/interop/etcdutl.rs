@@ -1,5 +1,5 @@
-//! Compares Mainstay's etcdutl with upstream's (a 3.5 release that has `check v2store`) on data
-//! directories of etcd 3.5.16, and starts upstream etcd on directories that Mainstay has modified.
+//! Compares Mainstay's etcdutl with upstream's on upstream's data directories, and starts
+//! upstream etcd on directories that Mainstay has modified.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,8 @@ use std::process::{Command, Output};
 use mainstay_interop::cluster::ClusterSpec;
 use mainstay_interop::load::{Load, LoadOptions};
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, mainstay_binary, require_upstream_binary,
+    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, UpstreamVersion, mainstay_binary,
+    require_upstream_binary,
 };
 
 use crate::etcdctl_line::CommandOutput;
@@ -62,13 +63,22 @@ pub(crate) fn copy_dir_recursively(source: &Path, destination: &Path) {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn etcdutl_output_matches_upstream() {
-    let upstream_etcdutl = require_upstream_binary(UpstreamBinary::NewerEtcdutl);
+    let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl);
     let directory = TestDirectory::new("etcdutl-same");
     let (spec, _) = populate_upstream_data_dir(&directory, 300);
     let command_lines: &[&str] = &[
-        "check v2store --data-dir $D",
-        "check v2store --data-dir /none",
-        "check v2store",
+        "hashkv $D/member/snap/db",
+        "hashkv $D/member/snap/db --rev 99999",
+        "hashkv $D/member/snap/db -w json",
+        "hashkv $D/member/snap/db -w table",
+        "hashkv $D/member/snap/db -w fields",
+        "hashkv",
+        "snapshot status $D/member/snap/db",
+        "snapshot status $D/member/snap/db -w table",
+        "snapshot status $D/member/snap/db -w fields",
+        "migrate --data-dir $D --target-version 3.6",
+        "migrate --data-dir $D --target-version 3.4",
+        "migrate --data-dir $D",
         "defrag --data-dir $D",
         "defrag",
         "nonsense",
@@ -89,12 +99,9 @@ fn etcdutl_output_matches_upstream() {
 
                 let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
                 let error = stderr.lines().find(|line| line.starts_with("Error: "));
-                // 3.5 also prints its help to standard output, so remove it.
-                let stdout = String::from_utf8_lossy(&output.stdout);
-                let stdout_before_help = stdout.split("Usage:").next().unwrap_or_default();
                 CommandOutput {
                     code: output.status.code(),
-                    stdout: stdout_before_help.to_owned(),
+                    stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
                     stderr: error.unwrap_or_default().to_owned(),
                 }
             });
@@ -129,7 +136,7 @@ fn upstream_starts_after_etcdutl_defrag() {
     let endpoint = member.endpoint();
     let output = run_tool(&etcdctl, &["--endpoints", &endpoint, "endpoint", "hashkv"]);
     let stdout = String::from_utf8(output.stdout).expect("valid UTF-8");
-    let upstream_hash = stdout.trim().rsplit(", ").next().expect("a hash").to_owned();
+    let upstream_hash = stdout.split(", ").nth(1).expect("a hash").to_owned();
     member.stop();
 
     let data_dir = spec.data_dir.to_string_lossy().into_owned();
@@ -211,7 +218,9 @@ fn upstream_starts_after_etcdutl_repairs_snap_file() {
 #[ignore = "needs upstream etcd"]
 fn etcdutl_dump_decodes_upstream_wal_and_buckets() {
     let directory = TestDirectory::new("etcdutl-dump");
-    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    // etcd 3.5 also writes v2 requests to its log.
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+        .with_upstream(UpstreamVersion::V3516);
     let etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
     let member = spec.run();
 

@@ -1,8 +1,5 @@
 //! Tests the JSON gateway and the lock and election services by sending the same requests to
 //! Mainstay and upstream etcd, and comparing the statuses and bodies.
-//!
-//! Debian's etcd 3.5.16 is built with the major version of grpc-gateway that etcd 3.7 uses. Where
-//! the two still differ, Mainstay follows 3.7.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -70,7 +67,7 @@ fn normalize_json(value: &mut Value) {
     }
 }
 
-/// Removes the error fields that Mainstay and the official 3.5 builds send but Debian's build does
+/// Removes the error fields that Mainstay and the official 3.5 builds send but etcd 3.7 does
 /// not. Each of them duplicates another field.
 fn remove_legacy_error_fields(fields: &mut serde_json::Map<String, Value>) {
     if let Some(message) = fields.get("error").filter(|error| error.is_string()) {
@@ -90,8 +87,6 @@ enum Comparison {
     Full,
     /// Only the status and error code must match, because the message depends on the JSON parser.
     ErrorCode,
-    /// Mainstay must return this status and 3.5.16 must not, for the given reason.
-    ChangedStatus(u16, &'static str),
 }
 
 fn parse_for_comparison(lines: &[String], comparison: Comparison) -> Vec<Value> {
@@ -127,7 +122,7 @@ const REQUESTS: &[(&str, &str, Comparison)] = &[
     ("/v3/kv/range", "{}", Comparison::Full),
     ("/v3/kv/range", r#"{"key":null,"limit":null}"#, Comparison::Full),
     ("/v3/kv/range", r#"{"key":"YQ==","revision":"999"}"#, Comparison::Full),
-    ("/v3/kv/range", r#"{"key":"YQ==","sort_order":9}"#, Comparison::ChangedStatus(400, "3.7 rejects unknown sort orders")),
+    ("/v3/kv/range", r#"{"key":"YQ==","sort_order":9}"#, Comparison::Full),
     ("/v3/kv/range", r#"{"key":"YQ==","limit":"x"}"#, Comparison::ErrorCode),
     ("/v3/kv/range", r#"{"key":"YQ==","limit":9223372036854775808}"#, Comparison::ErrorCode),
     ("/v3/kv/range", r#"{"key":"YQ==","limit":1.5}"#, Comparison::ErrorCode),
@@ -208,19 +203,12 @@ fn json_gateway_responses_match_upstream() {
     let directory = TestDirectory::new("gateway");
     let upstream_spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("real.etcd"));
     let upstream = upstream_spec.run();
-    let mainstay = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("ours.etcd"))
-        .flag("--initial-cluster-version=3.5")
-        .run();
+    let mainstay = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("ours.etcd")).run();
 
     let mut mismatches = Vec::new();
     for (path, body, comparison) in REQUESTS {
         let (mainstay_status, mainstay_lines) = post(&mainstay, path, body);
         let (upstream_status, upstream_lines) = post(&upstream, path, body);
-        if let Comparison::ChangedStatus(status, reason) = comparison {
-            assert_eq!(mainstay_status, *status, "{path}: {reason}: {mainstay_lines:?}");
-            assert_ne!(upstream_status, *status, "{path}: {reason}");
-            continue;
-        }
 
         let mainstay_body = parse_for_comparison(&mainstay_lines, *comparison);
         let upstream_body = parse_for_comparison(&upstream_lines, *comparison);

@@ -1,4 +1,4 @@
-//! Tests JWT authentication. Given the same keys, Mainstay and etcd 3.5.16 must accept each other's
+//! Tests JWT authentication. Given the same keys, Mainstay and upstream must accept each other's
 //! tokens and reject the same options. Password changes and key rotation are covered as well.
 
 use std::path::Path;
@@ -24,7 +24,7 @@ fn post(member: &StandaloneMember, token: &str, path: &str, body: &Value) -> (u1
         .expect("the request succeeds");
 
     let mut response_body = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
-    // Mainstay and the official 3.5 builds repeat `message` as `error`. Debian's build does not.
+    // Mainstay and the official 3.5 builds repeat `message` as `error`. etcd 3.7 does not.
     if let Some(fields) = response_body.as_object_mut()
         && fields.get("error") == fields.get("message")
     {
@@ -129,13 +129,9 @@ fn jwt_tokens_are_interchangeable_with_upstream() {
         for (issuer, token) in ["Mainstay", "upstream"].into_iter().zip(&tokens) {
             for (verifier, member) in [("Mainstay", &mainstay), ("upstream", &upstream)] {
                 assert_eq!(put(member, token).0, 200, "{method}: from {issuer} to {verifier}");
+                let (bearer_status, _) = put(member, &format!("Bearer {token}"));
+                assert_eq!(bearer_status, 200, "{method}: from {issuer} to {verifier}");
             }
-            // 3.5.16 does not accept the prefix `Bearer` yet.
-            assert_eq!(
-                put(&mainstay, &format!("Bearer {token}")).0,
-                200,
-                "{method}: from {issuer}"
-            );
 
             let forged_token = format!("{}{}", &token[..token.len() - 4], "AAAA");
             let (status, response) = put(&mainstay, &forged_token);

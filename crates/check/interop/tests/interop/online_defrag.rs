@@ -106,7 +106,7 @@ async fn count_live_keys(endpoint: &str) -> anyhow::Result<i64> {
 fn check_interrupted_defrag(final_kind: EtcdKind) {
     let directory = TestDirectory::new("space");
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let mainstay_spec = spec.clone().flag("--initial-cluster-version=3.5");
+    let mainstay_spec = spec.clone().flag(&spec.upstream_version.initial_cluster_version_flag());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("the runtime starts");
     let assert_ok = |step: &str, result: anyhow::Result<()>| {

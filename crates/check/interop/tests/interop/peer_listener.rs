@@ -1,4 +1,4 @@
-//! Compares the responses of the peer listener's non-Raft endpoints with etcd 3.5.16. Both servers
+//! Compares the responses of the peer listener's non-Raft endpoints with upstream's. Both servers
 //! use the same ports, so that they derive the same member and cluster IDs.
 
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports};

@@ -683,7 +683,7 @@ async fn read_keys_and_leased_count(
 /// Kills a member whose index checkpoint is outdated, and checks that the restart loads it. Stops
 /// the member, and returns the lease of some of its keys.
 async fn check_restart_from_index_checkpoint(spec: &LaunchSpec) -> i64 {
-    let mainstay_spec = spec.clone().flag("--initial-cluster-version=3.5");
+    let mainstay_spec = spec.clone().flag(&spec.upstream_version.initial_cluster_version_flag());
     let member = mainstay_spec.run();
     let client = connect(&member).await;
     let lease = grant_lease(&client, 5).await;
@@ -730,7 +730,7 @@ async fn startup_ignores_index_checkpoint_after_upstream_modified_database() {
     delete_range(&connect(&member).await, "k0000050", "k0000060").await;
     let expected_state = read_keys_and_leased_count(&member, lease).await;
     member.stop();
-    let member = spec.flag("--initial-cluster-version=3.5").run();
+    let member = spec.run();
     assert!(member.log().contains("ignoring the key index checkpoint"), "{}", member.log());
     assert!(read_keys_and_leased_count(&member, lease).await == expected_state);
 }

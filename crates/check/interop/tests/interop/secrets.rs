@@ -9,7 +9,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use mainstay_interop::secrets::{CapturedOutputs, base64};
-use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamVersion, mainstay_binary,
+};
 use mainstay_testing::http2::MAGIC;
 use mainstay_testing::{TIMEOUT, http};
 use serde_json::json;
@@ -345,7 +347,10 @@ fn secrets_do_not_leak_with_jwt_tokens() {
 fn leak_search_finds_token_in_upstream_log() {
     let directory = TestDirectory::new("canary-real");
     let data_dir = directory.path().join("real.etcd");
-    let member = LaunchSpec::new(EtcdKind::Upstream, &data_dir).flag("--bcrypt-cost=4").run();
+    let member = LaunchSpec::new(EtcdKind::Upstream, &data_dir)
+        .with_upstream(UpstreamVersion::V3516)
+        .flag("--bcrypt-cost=4")
+        .run();
     set_up_auth(&member);
 
     let mut outputs = CapturedOutputs::default();

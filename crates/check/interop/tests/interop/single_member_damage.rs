@@ -153,9 +153,10 @@ fn check_all_damage_cases(writer_kind: EtcdKind) {
 
             let spec = LaunchSpec { data_dir, ..spec.with_kind(EtcdKind::Mainstay) };
             let key_count = check_recovery_outcome(&spec, *expected);
-            // Unlike Mainstay and etcd 3.7, etcd 3.5 needs a `.snap` file for a purged log.
-            let lacks_snap_file =
-                log_state == "purged" && list_files(&spec.data_dir, "snap").is_empty();
+            // Unlike Mainstay and etcd 3.7, older versions need a `.snap` file for a purged log.
+            let lacks_snap_file = spec.upstream_version.cluster_version() < "3.7"
+                && log_state == "purged"
+                && list_files(&spec.data_dir, "snap").is_empty();
             if writer_kind == EtcdKind::Upstream
                 && *expected != RecoveryOutcome::Refused
                 && !lacks_snap_file

@@ -382,7 +382,7 @@ fn supervisor_ignores_report_without_peer_certificate() {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn supervisor_replaces_wiped_member_of_upstream_cluster() {
-    let etcd = require_upstream_binary(UpstreamBinary::Etcd);
+    let etcd = require_upstream_binary(UpstreamBinary::Etcd35);
     let mut hosts = SupervisedHosts::new("supervisor-mixed");
     for host in 0..3 {
         hosts.spawn(host, Command::new(&etcd));

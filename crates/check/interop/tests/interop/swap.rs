@@ -1,4 +1,4 @@
-//! Mainstay and Debian's etcd 3.5.16 take turns on one data directory, after a clean shutdown or
+//! Mainstay and upstream etcd take turns on one data directory, after a clean shutdown or
 //! after SIGKILL under load. Both must return the same data.
 //!
 //! The directory is copied before each switch. The previous implementation restarts on the copy,
@@ -10,7 +10,9 @@ use std::process::Command;
 
 use crate::member_state::{MemberState, disarm_alarm, raise_alarm, read_state};
 use mainstay_interop::load::{Load, LoadOptions};
-use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, require_tool};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamVersion, require_tool,
+};
 use mainstay_testing::gate_or_soak;
 
 /// Number of times that a soak run swaps the implementation on one directory.
@@ -39,11 +41,11 @@ impl SwapFixture {
         self.runtime.block_on(future).unwrap_or_else(|error| panic!("swap {swap_number}: {error}"))
     }
 
-    /// Starts the given implementation on the directory, at cluster version 3.5.
+    /// Starts the given implementation on the directory, at upstream's cluster version.
     fn start(spec: &LaunchSpec, kind: EtcdKind) -> StandaloneMember {
         let mut spec = spec.with_kind(kind).flag("--snapshot-count=100");
         if kind == EtcdKind::Mainstay {
-            spec = spec.flag("--initial-cluster-version=3.5");
+            spec.flags.push(spec.upstream_version.initial_cluster_version_flag());
         }
         spec.run()
     }
@@ -132,9 +134,14 @@ fn build_gobolt(directory: &Path) -> PathBuf {
 }
 
 /// Lets both implementations take turns on a directory that `initial_kind` creates.
-fn check_implementation_swaps(initial_kind: EtcdKind, stop_mode: StopMode) {
+fn check_implementation_swaps(
+    version: UpstreamVersion,
+    initial_kind: EtcdKind,
+    stop_mode: StopMode,
+) {
     let directory = TestDirectory::new(&format!("swap-{initial_kind:?}-{stop_mode:?}"));
-    let spec = LaunchSpec::new(initial_kind, &directory.path().join("m.etcd"));
+    let spec =
+        LaunchSpec::new(initial_kind, &directory.path().join("m.etcd")).with_upstream(version);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let mut fixture = SwapFixture {
@@ -151,7 +158,11 @@ fn check_implementation_swaps(initial_kind: EtcdKind, stop_mode: StopMode) {
         fixture.swap_number = swap_number;
         let final_state = fixture.run_load_and_stop(member, stop_mode);
         let (new_state, next_member) = fixture.switch_implementation(&spec, kind);
-        assert_eq!(new_state.cluster_version, "3.5.0", "the cluster version must not change");
+        assert_eq!(
+            new_state.cluster_version,
+            version.reported_cluster_version(),
+            "the cluster version must not change"
+        );
         if let Some(final_state) = final_state {
             assert_eq!(
                 new_state.differences(&final_state),
@@ -179,23 +190,29 @@ fn has_snap_file(data_dir: &Path) -> bool {
 #[test]
 #[ignore = "soak: a variant of another test in this file"]
 fn soak_mainstay_data_dir_swaps_to_upstream_and_back_after_clean_shutdown() {
-    check_implementation_swaps(EtcdKind::Mainstay, StopMode::Clean);
+    check_implementation_swaps(UpstreamVersion::from_env(), EtcdKind::Mainstay, StopMode::Clean);
 }
 
 #[test]
 #[ignore = "needs upstream etcd and Go"]
 fn mainstay_data_dir_swaps_to_upstream_and_back_after_sigkill() {
-    check_implementation_swaps(EtcdKind::Mainstay, StopMode::Kill);
+    check_implementation_swaps(UpstreamVersion::from_env(), EtcdKind::Mainstay, StopMode::Kill);
 }
 
 #[test]
 #[ignore = "needs upstream etcd and Go"]
 fn upstream_data_dir_swaps_to_mainstay_and_back_after_clean_shutdown() {
-    check_implementation_swaps(EtcdKind::Upstream, StopMode::Clean);
+    check_implementation_swaps(UpstreamVersion::from_env(), EtcdKind::Upstream, StopMode::Clean);
 }
 
 #[test]
 #[ignore = "soak: a variant of another test in this file"]
 fn soak_upstream_data_dir_swaps_to_mainstay_and_back_after_sigkill() {
-    check_implementation_swaps(EtcdKind::Upstream, StopMode::Kill);
+    check_implementation_swaps(UpstreamVersion::from_env(), EtcdKind::Upstream, StopMode::Kill);
+}
+
+#[test]
+#[ignore = "needs upstream etcd and Go"]
+fn etcd_3_5_data_dir_swaps_to_mainstay_and_back_after_sigkill() {
+    check_implementation_swaps(UpstreamVersion::V3516, EtcdKind::Upstream, StopMode::Kill);
 }

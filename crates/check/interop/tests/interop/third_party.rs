@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, UpstreamVersion};
 use mainstay_testing::lock_across_tests;
 
 /// Returns the directory of this crate that contains a client's tests.
@@ -68,7 +68,11 @@ pub(crate) fn check_client_with_flags(
     expected_summary: &str,
 ) {
     let directory = TestDirectory::new(name);
-    let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+    let mut spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+    if flags.contains(&"--enable-v2") {
+        // Later versions have no v2 API.
+        spec.upstream_version = UpstreamVersion::V3516;
+    }
     let member = flags.iter().copied().fold(spec, LaunchSpec::flag).run();
 
     let result = client.env("INTEROP_ENDPOINT", member.endpoint()).output();

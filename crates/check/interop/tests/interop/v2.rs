@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary, require_upstream_binary,
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary, UpstreamVersion,
+    require_upstream_binary,
 };
 
 /// Runs etcdctl with the v2 API, and returns its exit code and all of its output.
@@ -43,7 +44,9 @@ fn v2_etcdctl_commands_give_same_results_as_upstream() {
     let etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl34);
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
         let directory = TestDirectory::new("v2-etcdctl");
-        let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd")).flag("--enable-v2");
+        let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"))
+            .with_upstream(UpstreamVersion::V3516)
+            .flag("--enable-v2");
         let member = spec.run();
 
         for (line, expected_code, expected_output) in COMMANDS {
@@ -61,8 +64,9 @@ fn v2_etcdctl_commands_give_same_results_as_upstream() {
 #[ignore = "needs upstream etcd"]
 fn startup_accepts_upstream_wal_with_v2_health_checks() {
     let directory = TestDirectory::new("v2-health");
-    let spec =
-        LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd")).flag("--enable-v2");
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+        .with_upstream(UpstreamVersion::V3516)
+        .flag("--enable-v2");
     // `run` polls `/health` until the member is healthy.
     let upstream = spec.run();
     upstream.stop();
@@ -75,7 +79,8 @@ fn startup_accepts_upstream_wal_with_v2_health_checks() {
 fn startup_warns_about_v2_keys_in_upstream_snapshot() {
     let etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl34);
     let directory = TestDirectory::new("v2-keys");
-    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+        .with_upstream(UpstreamVersion::V3516);
     let upstream = spec.clone().flag("--enable-v2").run();
     let (exit_code, _) = run_v2_etcdctl(&etcdctl, &upstream, "set /old value");
     assert_eq!(exit_code, Some(0));

@@ -34,8 +34,8 @@ pub(crate) struct HelmHost {
 
 impl HelmHost {
     pub(crate) fn start() -> HelmHost {
-        let etcd = require_upstream_binary(UpstreamBinary::Etcd);
-        let etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
+        let etcd = require_upstream_binary(UpstreamBinary::Etcd35);
+        let etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl35);
         let helm = require_env_path("MAINSTAY_HELM", ".ci/peers");
 
         let testbed = Testbed::start(1, &InitialEtcd::Upstream(etcd));

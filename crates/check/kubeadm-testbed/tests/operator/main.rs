@@ -26,7 +26,7 @@ use mainstay_testing::{UpstreamBinary, require_upstream_binary};
 #[test]
 #[ignore = "needs one kubeadm host for several minutes; run .ci/test operator"]
 fn one_host_cluster_survives_migration_restore_and_reboot() {
-    let upstream_binary = require_upstream_binary(UpstreamBinary::Etcd);
+    let upstream_binary = require_upstream_binary(UpstreamBinary::Etcd35);
     let initial_etcd = InitialEtcd::Upstream(upstream_binary);
     let mut fixture = OperatorFixture::start_with(1, &initial_etcd, OperatorMode::Undisturbed);
 

@@ -1,5 +1,5 @@
-//! Tests against an upstream etcd 3.5 member, whose binary is set in `MAINSTAY_ETCD_3516`. The
-//! Mainstay side is a stub follower that stores no log entries.
+//! Tests against an upstream member. The Mainstay side is a stub follower that stores no log
+//! entries.
 
 use std::path::Path;
 use std::process::Command;
@@ -70,7 +70,7 @@ impl UpstreamMember {
             .args(["--initial-cluster", &format!("go={peer_url},ours={mainstay_url}")])
             .args(["--initial-cluster-token", name, "--heartbeat-interval", "50"])
             .args(["--election-timeout", "500", "--snapshot-count", "10"])
-            .args(["--experimental-snapshot-catchup-entries", "5"]);
+            .args(["--snapshot-catchup-entries", "5"]);
         let process = EtcdProcess::spawn_with_log_file(command, &directory.path().join("log"));
 
         let urls = vec![peer_url];
@@ -343,7 +343,7 @@ fn assert_peer_queries_work(
     else {
         panic!("expected a version response")
     };
-    assert_eq!(version.without_patch(), Version::major_minor(3, 5));
+    assert_eq!(version.without_patch(), Version::major_minor(3, 7));
 
     let Ok(PeerCallResponse::HashKv(hash)) = call_upstream(PeerCall::HashKv { revision: 0 }) else {
         panic!("expected a hash response")

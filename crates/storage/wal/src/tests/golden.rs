@@ -158,7 +158,7 @@ struct UpstreamMember {
 impl UpstreamMember {
     /// Starts a member and waits until it is healthy.
     fn start(test_name: &str) -> UpstreamMember {
-        let binary = require_upstream_binary(UpstreamBinary::Etcd);
+        let binary = require_upstream_binary(UpstreamBinary::Etcd35);
         let directory = TestDirectory::new(test_name);
         let data_dir = directory.path().join("data");
         let ports = mainstay_testing::free_ports();

@@ -40,7 +40,7 @@ fn check_peer_auto_tls(upstream_binary: Option<&Path>) {
     let peers = free_addresses(if upstream_binary.is_some() { 3 } else { 2 });
     let start_member = |index: usize| {
         let mut command = etcd_command();
-        command.args(cluster_flags(&directory, index, &peers)).arg("--initial-cluster-version=3.5");
+        command.args(cluster_flags(&directory, index, &peers));
         Process::start(command)
     };
 

@@ -285,8 +285,8 @@ fn run_etcdctl(etcdctl: &Path, endpoint: &str, args: &str) -> (i32, String) {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn auth_data_survives_migration_from_upstream_and_back() {
-    let etcd = require_upstream_binary(UpstreamBinary::Etcd);
-    let etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
+    let etcd = require_upstream_binary(UpstreamBinary::Etcd35);
+    let etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl35);
     let setup_commands = [
         "user add root:secret",
         "user grant-role root root",

@@ -1,8 +1,8 @@
 //! Black-box tests of the `etcd` binary: configuration, logging, listeners and exit codes.
 //!
 //! Members listen on port 0, and the tests read the ports from the log, so that they do not
-//! conflict with other processes. If `MAINSTAY_ETCD_3516` points to an upstream binary, its
-//! behavior is compared with Mainstay's. The shared helpers are in `process` and `http`.
+//! conflict with other processes. The ignored tests compare Mainstay with upstream etcd.
+//! The shared helpers are in `process` and `http`.
 
 mod auto_tls;
 mod config_sources;

@@ -13,7 +13,7 @@ mod target;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use mainstay_interop::{EtcdKind, UPSTREAM_TEST_VERSION, UpstreamBinary, require_upstream_binary};
+use mainstay_interop::{EtcdKind, UpstreamBinary, require_upstream_binary};
 
 /// Descriptions of successful attacks.
 pub(crate) type Vulnerabilities = Vec<String>;
@@ -130,7 +130,7 @@ const VULNERABLE_UPSTREAM_GROUPS: &[u8] = &[1, 3, 4, 5, 7, 12, 21];
 #[test]
 #[ignore = "soak: validates the attacks against upstream, and does not run Mainstay"]
 fn soak_attacks_find_known_upstream_vulnerabilities() {
-    require_upstream_binary(UpstreamBinary::Etcd);
+    require_upstream_binary(UpstreamBinary::Etcd35);
 
     let selected_groups = std::env::var("MAINSTAY_GROUPS").unwrap_or_default();
     let is_selected = |group: &&AttackGroup| {
@@ -144,7 +144,7 @@ fn soak_attacks_find_known_upstream_vulnerabilities() {
         let findings = catch_unwind(AssertUnwindSafe(|| (group.attack)(EtcdKind::Upstream)))
             .unwrap_or_else(|_| vec!["the attack did not run to completion".to_owned()]);
         eprintln!(
-            "etcd {UPSTREAM_TEST_VERSION}, group {:02}, {}: {}",
+            "etcd 3.5.16, group {:02}, {}: {}",
             group.number,
             group.description,
             findings.len()
@@ -158,7 +158,7 @@ fn soak_attacks_find_known_upstream_vulnerabilities() {
     }
 
     eprintln!(
-        "etcd {UPSTREAM_TEST_VERSION} is vulnerable in {} of {} groups: {vulnerable_groups:?}",
+        "etcd 3.5.16 is vulnerable in {} of {} groups: {vulnerable_groups:?}",
         vulnerable_groups.len(),
         ATTACK_GROUPS.len()
     );

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamVersion};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -30,7 +30,8 @@ impl AttackTarget {
     /// Starts a member without authentication. Panics if its binary is missing.
     pub(crate) fn without_auth(kind: EtcdKind, name: &str, flags: &[&str]) -> AttackTarget {
         let directory = TestDirectory::new(&format!("holes-{name}"));
-        let mut spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+        let mut spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"))
+            .with_upstream(UpstreamVersion::V3516);
         for flag in flags {
             spec = spec.flag(flag);
         }

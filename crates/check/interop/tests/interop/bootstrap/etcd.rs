@@ -1,4 +1,4 @@
-//! Helpers that run upstream etcd 3.5.16 and Mainstay's bootstrap with arbitrary flags.
+//! Helpers that run upstream etcd and Mainstay's bootstrap with arbitrary flags.
 
 use mainstay_bootstrap::bootstrap;
 use mainstay_config::{ConfigOutcome, ConfigSources, load};
@@ -9,13 +9,13 @@ use mainstay_testing::{UpstreamEtcd, http};
 use crate::long_timeouts;
 
 /// Starts a member with the space-separated flags in `args`, without waiting for it.
-pub(crate) fn spawn_upstream(name: &str, args: &str) -> UpstreamEtcd {
-    UpstreamEtcd::spawn(&require_upstream_binary(UpstreamBinary::Etcd), name, split_flags(args))
+pub(crate) fn spawn_upstream(etcd: UpstreamBinary, name: &str, args: &str) -> UpstreamEtcd {
+    UpstreamEtcd::spawn(&require_upstream_binary(etcd), name, split_flags(args))
 }
 
 /// Like [`spawn_upstream`], but waits until the member serves clients.
-pub(crate) fn start_upstream(name: &str, args: &str) -> UpstreamEtcd {
-    let member = spawn_upstream(name, args);
+pub(crate) fn start_upstream(etcd: UpstreamBinary, name: &str, args: &str) -> UpstreamEtcd {
+    let member = spawn_upstream(etcd, name, args);
     wait_for_log(&member, "ready to serve client requests");
     member
 }
@@ -58,7 +58,7 @@ pub(crate) fn send_http_request(
 pub(crate) fn run_etcdctl(member: &UpstreamEtcd, args: &str) -> String {
     let endpoint = format!("--endpoints={}", member.endpoint());
     let mut command = long_timeouts::etcdctl(require_upstream_binary(UpstreamBinary::Etcdctl));
-    command.env("ETCDCTL_API", "3").arg(endpoint).args(args.split(' '));
+    command.arg(endpoint).args(args.split(' '));
     let output = command.output().expect("the process runs");
     assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()

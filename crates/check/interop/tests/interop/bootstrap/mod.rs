@@ -1,4 +1,4 @@
-//! Compares Mainstay's bootstrap with etcd 3.5.16: the errors for invalid flags, joining an
+//! Compares Mainstay's bootstrap with upstream's: the errors for invalid flags, joining an
 //! upstream cluster, and v2 and v3 discovery with upstream as the discovery service.
 
 mod etcd;
@@ -8,14 +8,15 @@ use etcd::{
     start_upstream, wait_for_fatal_error, wait_for_log,
 };
 use mainstay_interop::EtcdKind;
+use mainstay_interop::UpstreamBinary::{self, Etcd, Etcd35};
 use mainstay_interop::cluster::ClusterSpec;
 use mainstay_member_runtime::Bootstrap;
 use mainstay_membership::cluster_id;
 use mainstay_types::MemberId;
 
 /// Bootstraps with flags that must fail. Returns Mainstay's error and upstream's error.
-fn collect_bootstrap_errors(args: &str) -> (String, String) {
-    let upstream = spawn_upstream("m1", args);
+fn collect_bootstrap_errors(etcd: UpstreamBinary, args: &str) -> (String, String) {
+    let upstream = spawn_upstream(etcd, "m1", args);
     let mainstay_args =
         format!("--name=m1 --initial-advertise-peer-urls={} {args}", upstream.peer_url());
     let mainstay_error = match bootstrap_mainstay(&split_flags(&mainstay_args)) {
@@ -48,11 +49,22 @@ fn invalid_initial_cluster_errors_match_upstream() {
         "--initial-advertise-peer-urls=http://127.0.0.1:5 --initial-cluster-state=existing \
          --initial-cluster=m2=http://127.0.0.1:1,m1=http://127.0.0.1:5",
         "--initial-cluster-state=existing --initial-cluster=b=http://127.0.0.1:1",
+    ] {
+        let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd, args);
+        assert_eq!(mainstay_error, upstream_error, "{args}");
+    }
+}
+
+/// etcd 3.7 has no v2 discovery.
+#[test]
+#[ignore = "needs upstream etcd"]
+fn v2_discovery_flag_errors_match_etcd_3_5() {
+    for args in [
         "--initial-cluster-state=existing --discovery=http://127.0.0.1:1/t",
         "--initial-cluster=m1=http://127.0.0.1:1 --discovery=http://127.0.0.1:1/t",
         "--discovery-srv=example.com --discovery=http://127.0.0.1:1/t",
     ] {
-        let (mainstay_error, upstream_error) = collect_bootstrap_errors(args);
+        let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd35, args);
         assert_eq!(mainstay_error, upstream_error, "{args}");
     }
 }
@@ -61,7 +73,7 @@ fn invalid_initial_cluster_errors_match_upstream() {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn bootstrap_joins_upstream_cluster_only_after_member_add() {
-    let first_member = start_upstream("m0", "");
+    let first_member = start_upstream(Etcd, "m0", "");
     let join_args = |peer_url: &str| {
         format!(
             "--initial-cluster-state=existing --initial-cluster=m0={},m1={peer_url} \
@@ -72,13 +84,13 @@ fn bootstrap_joins_upstream_cluster_only_after_member_add() {
 
     // The new member has not been added yet.
     let peer_url = "http://127.0.0.1:7";
-    let (mainstay_error, upstream_error) = collect_bootstrap_errors(&join_args(peer_url));
+    let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd, &join_args(peer_url));
     assert_eq!(mainstay_error, upstream_error);
     assert!(mainstay_error.ends_with("member count is unequal"), "{mainstay_error}");
 
     // The member has been added, but with a different peer URL.
     run_etcdctl(&first_member, "member add m1 --learner --peer-urls=http://127.0.0.1:8");
-    let (mainstay_error, upstream_error) = collect_bootstrap_errors(&join_args(peer_url));
+    let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd, &join_args(peer_url));
     // Compare only the cause, because upstream lists the members in random order.
     let extract_cause = |text: &str| {
         text[text.find("PeerURLs: no match").expect("the error names the cause")..].to_owned()
@@ -117,7 +129,7 @@ fn bootstrap_rejects_already_bootstrapped_member_without_data() {
         cluster.nodes[0].peer_url(),
         cluster.initial_cluster()
     );
-    let (mainstay_error, upstream_error) = collect_bootstrap_errors(&restart_args);
+    let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd, &restart_args);
     assert_eq!(mainstay_error, upstream_error);
     assert!(mainstay_error.ends_with("has already been bootstrapped"), "{mainstay_error}");
 }
@@ -131,7 +143,7 @@ fn initial_member_ids(bootstrap: &Bootstrap) -> Vec<MemberId> {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
-    let service = start_upstream("m1", "--enable-v2=true");
+    let service = start_upstream(Etcd35, "m1", "--enable-v2=true");
     let registry_path = "/v2/keys/_etcd/registry/t1";
     // Without this flag, 3.5 would start as a proxy when the cluster is full.
     let discovery_args = format!(
@@ -147,7 +159,7 @@ fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
     // The discovery token does not exist yet. The errors end with a v2 store index, which varies.
     let strip_store_index =
         |text: &str| text.rsplit_once(" [").map_or("", |(head, _)| head).to_owned();
-    let (mainstay_error, upstream_error) = collect_bootstrap_errors(&discovery_args);
+    let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd35, &discovery_args);
     assert_eq!(strip_store_index(&mainstay_error), strip_store_index(&upstream_error));
     assert!(mainstay_error.contains("100: Key not found"), "{mainstay_error}");
 
@@ -158,13 +170,13 @@ fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
             &format!("{registry_path}/_config/size"),
             &format!("value={invalid_size}"),
         );
-        let (mainstay_error, upstream_error) = collect_bootstrap_errors(&discovery_args);
+        let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd35, &discovery_args);
         assert_eq!(mainstay_error, upstream_error, "{invalid_size}");
     }
 
     // One upstream member and two Mainstay members agree on the cluster.
     send_http_request(&service, "PUT", &format!("{registry_path}/_config/size"), "value=3");
-    let upstream = spawn_upstream("theirs", &discovery_args);
+    let upstream = spawn_upstream(Etcd35, "theirs", &discovery_args);
     wait_for_log(&upstream, "found peers from discovery server; waiting for more");
     let threads = [11, 12].map(|port| {
         let flags = split_flags(&member_args(port));
@@ -183,10 +195,10 @@ fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
     assert!(ids.iter().any(|member_id| member_id.to_string() == upstream_id));
 
     // A new member finds the cluster full, and a registered member finds its id taken.
-    let (mainstay_error, upstream_error) = collect_bootstrap_errors(&discovery_args);
+    let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd35, &discovery_args);
     assert_eq!(mainstay_error, upstream_error);
     assert_eq!(mainstay_error, "failed to join discovery cluster (discovery: cluster is full)");
-    let (mainstay_error, upstream_error) = collect_bootstrap_errors(&member_args(11));
+    let (mainstay_error, upstream_error) = collect_bootstrap_errors(Etcd35, &member_args(11));
     assert_eq!(mainstay_error, "failed to join discovery cluster (discovery: found duplicate id)");
     assert!(upstream_error.contains("discovery: found duplicate id"), "{upstream_error}");
 }
@@ -194,7 +206,7 @@ fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn v3_discovery_forms_cluster_and_rejects_invalid_registry() {
-    let service = start_upstream("m1", "");
+    let service = start_upstream(Etcd, "m1", "");
     let discovery_args =
         format!("--discovery-endpoints=127.0.0.1:1,127.0.0.1:{}", service.ports.client);
     let member_flags = |port: u16, token: &str| {
@@ -253,7 +265,7 @@ fn v3_discovery_forms_cluster_and_rejects_invalid_registry() {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn v3_discovery_with_auth_requires_correct_password() {
-    let service = start_upstream("m1", "");
+    let service = start_upstream(Etcd, "m1", "");
     run_etcdctl(&service, "put /_etcd/registry/t/_config/size 1");
     for args in ["user add root:secret", "user grant-role root root", "auth enable"] {
         run_etcdctl(&service, args);

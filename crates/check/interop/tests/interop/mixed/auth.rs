@@ -18,7 +18,6 @@ fn run_etcdctl(
         // The login must finish within the dial timeout, even on a busy machine.
         .args(["--dial-timeout=60s", "--command-timeout=60s"])
         .args(args)
-        .env("ETCDCTL_API", "3")
         .output()
         .expect("etcdctl runs");
 
@@ -81,8 +80,12 @@ fn auth_works_in_mixed_cluster_with_mainstay_as_follower_or_leader() {
     let spec =
         ClusterSpec::new("auth", &[EtcdKind::Upstream, EtcdKind::Upstream, EtcdKind::Mainstay]);
     // A stall of the test machine must not trigger an election.
-    let spec = spec.flag("--bcrypt-cost=4").flag(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
-    let mut cluster = spec.mainstay_flag("--unsafe-old-members-with-auth").start();
+    let mut spec =
+        spec.flag("--bcrypt-cost=4").flag(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
+    if spec.upstream_version.has_legacy_auth_apply() {
+        spec = spec.mainstay_flag("--unsafe-old-members-with-auth");
+    }
+    let mut cluster = spec.start();
     put_without_credentials(&cluster, 2).expect("auth is still disabled");
     enable_auth(&mut cluster, 0);
     check_authentication(&mut cluster, 2);
@@ -171,26 +174,12 @@ fn mainstay_rejects_incompatible_upstream_peers_when_auth_is_enabled() {
     let spec =
         ClusterSpec::new("auth-old", &[EtcdKind::Upstream, EtcdKind::Upstream, EtcdKind::Mainstay]);
     let spec = spec.flag("--bcrypt-cost=4").flag(crate::long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
-    let mut cluster = spec.start();
+    let mut cluster = spec.with_upstream(UpstreamVersion::V3516).start();
 
     // A Mainstay leader could disconnect from the upstream members before they learn that
     // `auth enable` is committed, so let one of them lead.
     cluster.move_leader(0);
     enable_auth(&mut cluster, 0);
-
-    if !UpstreamVersion::from_env().has_legacy_auth_apply() {
-        // This upstream version applies all entries like Mainstay, so the member can rejoin.
-        cluster.eventually("the upstream members accept a put", |cluster| {
-            run_etcdctl(cluster, 0, &[ROOT_USER_FLAG, "put", "k", "v"]).ok()
-        });
-        cluster.stop(2);
-        cluster.spawn(2, &[]);
-        cluster.eventually("the restarted member serves clients", |cluster| {
-            cluster.nodes[2].log().contains("ready to serve client requests").then_some(())
-        });
-        assert!(!cluster.nodes[2].log().contains("authentication is enabled in this cluster"));
-        return;
-    }
 
     let rejection_message = "authentication is enabled in this cluster, and member m";
     cluster.eventually("the incompatible members are logged", |cluster| {

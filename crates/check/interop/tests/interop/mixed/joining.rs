@@ -22,7 +22,6 @@ fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, new_member: usize) {
             .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
             .args(["member", "add", &cluster.nodes[new_member].name, "--learner"])
             .arg(format!("--peer-urls={}", cluster.nodes[new_member].peer_url()))
-            .env("ETCDCTL_API", "3")
             .output()
             .expect("etcdctl runs");
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -34,9 +33,9 @@ fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, new_member: usize) {
     cluster.nodes[new_member].id = u64::from_str_radix(id, 16).expect("the output contains an ID");
 }
 
-fn check_other_implementation_joins(name: &'static str, kind: EtcdKind) {
+fn check_other_implementation_joins(name: &'static str, kind: EtcdKind, version: UpstreamVersion) {
     let spec = ClusterSpec::new(name, &[kind; 3]).flag(long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
-    let mut cluster = spec.with_short_logs().start();
+    let mut cluster = spec.with_upstream(version).with_short_logs().start();
 
     let load = cluster.start_load(7, true);
     // Write many more entries than the log retains, so that the new member needs a snapshot.
@@ -59,8 +58,8 @@ fn check_other_implementation_joins(name: &'static str, kind: EtcdKind) {
     cluster.move_leader(new_member);
     for member_index in 0..4 {
         cluster.wait_for_writes_via(&load, member_index, 50);
-        let version = cluster.cluster_version(member_index);
-        assert_eq!(version, Some(UpstreamVersion::from_env().reported_cluster_version()));
+        let cluster_version = cluster.cluster_version(member_index);
+        assert_eq!(cluster_version, Some(version.reported_cluster_version()));
         let members = cluster.eventually("the members are listed", |cluster| {
             cluster.list_members(member_index).ok()
         });
@@ -82,13 +81,27 @@ fn check_other_implementation_joins(name: &'static str, kind: EtcdKind) {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn mainstay_joins_upstream_cluster_via_snapshot_and_becomes_leader() {
-    check_other_implementation_joins("join-upstream", EtcdKind::Upstream);
+    check_other_implementation_joins(
+        "join-upstream",
+        EtcdKind::Upstream,
+        UpstreamVersion::from_env(),
+    );
 }
 
 #[test]
 #[ignore = "needs upstream etcd"]
 fn upstream_joins_mainstay_cluster_via_snapshot_and_becomes_leader() {
-    check_other_implementation_joins("join-mainstay", EtcdKind::Mainstay);
+    check_other_implementation_joins(
+        "join-mainstay",
+        EtcdKind::Mainstay,
+        UpstreamVersion::from_env(),
+    );
+}
+
+#[test]
+#[ignore = "needs upstream etcd"]
+fn mainstay_joins_etcd_3_5_cluster_via_snapshot_and_becomes_leader() {
+    check_other_implementation_joins("join-3.5", EtcdKind::Upstream, UpstreamVersion::V3516);
 }
 
 /// etcd 3.5 takes the learner flag from the update entry itself, so a peer URL update proposed by
@@ -98,7 +111,7 @@ fn upstream_joins_mainstay_cluster_via_snapshot_and_becomes_leader() {
 fn member_update_preserves_learner_flag_in_mixed_cluster() {
     let kinds = [EtcdKind::Mainstay, EtcdKind::Upstream, EtcdKind::Mainstay];
     let spec = ClusterSpec::new("update", &kinds).flag(long_timeouts::LONG_ELECTION_TIMEOUT_FLAG);
-    let mut cluster = spec.start();
+    let mut cluster = spec.with_upstream(UpstreamVersion::V3516).start();
     let new_member = cluster.new_node(EtcdKind::Mainstay);
     add_learner_with_etcdctl(&mut cluster, new_member);
 

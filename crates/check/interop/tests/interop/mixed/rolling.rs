@@ -4,18 +4,28 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mainstay_interop::cluster::{ClusterSpec, scenarios};
-use mainstay_interop::{EtcdKind, TestDirectory, long_timeouts, mainstay_binary};
+use mainstay_interop::{EtcdKind, TestDirectory, UpstreamVersion, long_timeouts, mainstay_binary};
 use mainstay_testing::{gate_or_soak, until};
 
 /// The commit or tag from which a rolling upgrade must work. Updated with each release.
 const PREVIOUS_RELEASE: &str = "acc641c9";
 
+fn check_rolling_replacement(version: UpstreamVersion) {
+    let write_count = gate_or_soak(100, 150);
+    let report = scenarios::run_rolling_swap(version, 1, 3, write_count);
+    eprintln!("{report:#?}");
+}
+
 #[test]
 #[ignore = "needs upstream etcd"]
 fn rolling_replacement_from_upstream_to_mainstay_and_back_keeps_data() {
-    let write_count = gate_or_soak(100, 150);
-    let report = scenarios::run_rolling_swap(1, 3, write_count);
-    eprintln!("{report:#?}");
+    check_rolling_replacement(UpstreamVersion::from_env());
+}
+
+#[test]
+#[ignore = "needs upstream etcd"]
+fn rolling_replacement_from_etcd_3_5_to_mainstay_and_back_keeps_data() {
+    check_rolling_replacement(UpstreamVersion::V3516);
 }
 
 /// Checks the upgrade guarantee of docs/reference/stability.md. Both versions write to the same

@@ -1,8 +1,8 @@
 //! Restores snapshots that were saved by etcd 3.4.
 
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, free_ports, mainstay_binary,
-    require_upstream_binary,
+    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, UpstreamVersion, free_ports,
+    mainstay_binary, require_upstream_binary,
 };
 
 use crate::restore::files::assert_data_dirs_match;
@@ -13,7 +13,7 @@ use crate::restore::support::{MemberProcess, restore, run_ok};
 fn restore_accepts_etcd_3_4_snapshot() {
     let etcd_34 = require_upstream_binary(UpstreamBinary::Etcd34);
     let etcdctl_34 = require_upstream_binary(UpstreamBinary::Etcdctl34);
-    let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl);
+    let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl35);
 
     let directory = TestDirectory::new("restore-34");
     let ports = free_ports();
@@ -35,7 +35,8 @@ fn restore_accepts_etcd_3_4_snapshot() {
 
     let mut results = Vec::new();
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let spec = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}")));
+        let spec = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}")))
+            .with_upstream(UpstreamVersion::V3516);
         restore(&mainstay_binary("etcdutl"), &snapshot_file, &spec, &[]);
         let reference_spec =
             LaunchSpec { data_dir: directory.path().join(format!("{kind:?}-ref")), ..spec.clone() };

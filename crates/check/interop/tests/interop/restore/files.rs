@@ -9,6 +9,9 @@ use mainstay_env_os::OsDisk;
 use mainstay_membership::V2Snapshot;
 use mainstay_wal::{SnapshotRecord, snap};
 
+/// The ID 0 in an encoded configuration change. Mainstay and etcd 3.5 write it, and 3.7 omits it.
+const ZERO_ID_FIELD: &[u8] = &[0x08, 0];
+
 /// Asserts that two restored directories have the same WAL, `.snap` file and database rows.
 pub(crate) fn assert_data_dirs_match(mainstay_dir: &Path, upstream_dir: &Path, context: &str) {
     assert_eq!(read_wal(mainstay_dir), read_wal(upstream_dir), "{context}: the WAL");
@@ -34,7 +37,13 @@ fn read_wal(dir: &Path) -> (mainstay_wal::WalReplay, Vec<SnapshotRecord>) {
     let disk = OsDisk::new();
     let wal_dir = dir.join("member/wal");
     let replay = mainstay_wal::read(&disk, &wal_dir, &SnapshotRecord::default());
-    let replay = replay.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display()));
+    let mut replay = replay.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display()));
+    for entry in &mut replay.entries {
+        if entry.data.starts_with(ZERO_ID_FIELD) {
+            entry.data = entry.data.slice(ZERO_ID_FIELD.len()..);
+        }
+    }
+
     let snapshots = mainstay_wal::valid_snapshots(&disk, &wal_dir);
     (replay, snapshots.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display())))
 }

@@ -49,8 +49,9 @@ const INVALID_COMMANDS: &[&str] = &[
 #[ignore = "needs upstream etcd"]
 fn invalid_snapshot_commands_fail_with_same_error_as_upstream() {
     let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl);
-    let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
-    let snapshot = save_snapshot(EtcdKind::Upstream, "refusals", &[]);
+    // Later versions of etcdctl lack these commands.
+    let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl35);
+    let snapshot = save_snapshot(EtcdKind::Upstream, "refusals");
 
     // Both tools use the same directory, because error messages contain its path.
     let directory = snapshot.directory.path().join("dir");

@@ -11,7 +11,7 @@ const REVISION_BUMP: i64 = 1_000_000;
 #[test]
 #[ignore = "needs upstream etcd"]
 fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
-    let snapshot = save_snapshot(EtcdKind::Upstream, "bump", &[]);
+    let snapshot = save_snapshot(EtcdKind::Upstream, "bump");
 
     let bump_flag = format!("--bump-revision={REVISION_BUMP}");
     let mut hashes = Vec::new();
@@ -40,7 +40,7 @@ fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
         hashes.push(hash[0]["HashKV"]["hash"].clone());
         member.stop();
     }
-    assert_eq!(hashes[0], hashes[1], "the hashes of Mainstay and etcd 3.5.16 differ");
+    assert_eq!(hashes[0], hashes[1], "the hashes of Mainstay and upstream differ");
 }
 
 fn check_bumped_revision(member: &StandaloneMember, old_revision: i64, context: &str) {

@@ -5,10 +5,12 @@ use std::fs;
 use std::path::Path;
 
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, UpstreamBinary, mainstay_binary, require_upstream_binary,
+    EtcdKind, LaunchSpec, UpstreamBinary, UpstreamVersion, mainstay_binary, require_upstream_binary,
 };
 
-use crate::restore::support::{SavedSnapshot, restore, restore_args, run, run_ok, save_snapshot};
+use crate::restore::support::{
+    SavedSnapshot, restore, restore_args, run, run_ok, save_snapshot, save_snapshot_at_version,
+};
 
 /// Copies a restored directory, and returns the settings to run `kind` on it with the same ports.
 fn copy_data_dir(spec: &LaunchSpec, kind: EtcdKind) -> LaunchSpec {
@@ -30,9 +32,9 @@ fn check_restore_with_both_servers(
     restore(program, &snapshot.file, &spec, extra_flags);
     let upstream_spec = copy_data_dir(&spec, EtcdKind::Upstream);
     snapshot.start_and_verify_member(&spec, &format!("{name}, Mainstay")).stop();
-    snapshot.start_and_verify_member(&upstream_spec, &format!("{name}, 3.5.16")).stop();
+    snapshot.start_and_verify_member(&upstream_spec, &format!("{name}, upstream")).stop();
 
-    // After Mainstay has used the directory, 3.5.16 must still accept it.
+    // After Mainstay has used the directory, upstream must still accept it.
     let upstream = spec.with_kind(EtcdKind::Upstream).run();
     upstream.stop();
 }
@@ -40,7 +42,7 @@ fn check_restore_with_both_servers(
 #[test]
 #[ignore = "needs upstream etcd"]
 fn mainstay_tools_restore_etcd_3_5_snapshot() {
-    let snapshot = save_snapshot(EtcdKind::Upstream, "real", &[]);
+    let snapshot = save_snapshot_at_version(EtcdKind::Upstream, "real", UpstreamVersion::V3516);
     check_restore_with_both_servers(&snapshot, &mainstay_binary("etcdutl"), "etcdutl", &[]);
     check_restore_with_both_servers(&snapshot, &mainstay_binary("etcdctl"), "etcdctl", &[]);
 
@@ -54,9 +56,9 @@ fn mainstay_tools_restore_etcd_3_5_snapshot() {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn upstream_tools_restore_mainstay_snapshot_at_cluster_version_3_5() {
-    let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl);
-    let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
-    let snapshot = save_snapshot(EtcdKind::Mainstay, "ours35", &["--initial-cluster-version=3.5"]);
+    let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl35);
+    let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl35);
+    let snapshot = save_snapshot_at_version(EtcdKind::Mainstay, "ours35", UpstreamVersion::V3516);
     check_restore_with_both_servers(&snapshot, &upstream_etcdutl, "etcdutl", &[]);
     check_restore_with_both_servers(&snapshot, &upstream_etcdctl, "etcdctl", &[]);
 }
@@ -64,7 +66,8 @@ fn upstream_tools_restore_mainstay_snapshot_at_cluster_version_3_5() {
 #[test]
 #[ignore = "needs upstream etcd"]
 fn restore_downgrades_3_7_snapshot_only_with_target_version() {
-    let snapshot = save_snapshot(EtcdKind::Mainstay, "ours37", &[]);
+    let mut snapshot = save_snapshot(EtcdKind::Mainstay, "ours37");
+    snapshot.upstream_version = UpstreamVersion::V3516;
     check_restore_with_both_servers(
         &snapshot,
         &mainstay_binary("etcdutl"),
@@ -80,7 +83,7 @@ fn restore_downgrades_3_7_snapshot_only_with_target_version() {
 }
 
 fn check_restore_of_copied_database(kind: EtcdKind) {
-    let snapshot = save_snapshot(kind, &format!("copy-{kind:?}"), &[]);
+    let snapshot = save_snapshot(kind, &format!("copy-{kind:?}"));
     let db = snapshot.directory.path().join("copy.db");
     fs::copy(snapshot.data_dir.join("member/snap/db"), &db).expect("the file is copied");
 
@@ -110,10 +113,10 @@ fn restore_of_copied_upstream_database_requires_skip_hash_check() {
 
 #[test]
 #[ignore = "needs upstream etcd"]
-fn snapshot_status_matches_upstream_hash_revision_and_size() {
+fn snapshot_status_matches_upstream() {
     let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl);
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let snapshot = save_snapshot(kind, &format!("status-{kind:?}"), &[]);
+        let snapshot = save_snapshot(kind, &format!("status-{kind:?}"));
         let file = snapshot.file.display().to_string();
         let snapshot_status = |program: &Path| -> serde_json::Value {
             let output = run_ok(program, &["snapshot", "status", &file, "-w", "json"]);
@@ -122,13 +125,7 @@ fn snapshot_status_matches_upstream_hash_revision_and_size() {
 
         let upstream = snapshot_status(&upstream_etcdutl);
         let mainstay = snapshot_status(&mainstay_binary("etcdutl"));
-        // `totalKey` is not compared: etcd 3.5 counts the rows of all buckets, 3.7 only live keys.
-        for name in ["hash", "revision", "totalSize"] {
-            assert_eq!(upstream[name], mainstay[name], "{name}");
-        }
-
-        let version = if kind == EtcdKind::Mainstay { "3.7.0" } else { "" };
-        assert_eq!(mainstay["version"], version);
+        assert_eq!(mainstay, upstream);
         let live_key_count = snapshot.state.rows[&snapshot.state.revision].len();
         assert_eq!(mainstay["totalKey"], live_key_count);
 

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use mainstay_interop::load::{Load, LoadOptions};
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary, mainstay_binary,
-    require_upstream_binary,
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary, UpstreamVersion,
+    mainstay_binary, require_upstream_binary,
 };
 use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts};
 
@@ -35,7 +35,7 @@ pub(crate) fn run(program: &Path, args: &[&str]) -> CommandOutput {
     let is_etcdctl = args.iter().any(|arg| arg.starts_with("--endpoints"));
     let mut command =
         if is_etcdctl { long_timeouts::etcdctl(program) } else { Command::new(program) };
-    let result = command.args(args).env("ETCDCTL_API", "3").output();
+    let result = command.args(args).output();
     let output = result.unwrap_or_else(|error| panic!("{}: {error}", program.display()));
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     CommandOutput {
@@ -85,6 +85,8 @@ pub(crate) struct SavedSnapshot {
     pub(crate) file: PathBuf,
     /// Data directory of the original member, which has been stopped.
     pub(crate) data_dir: PathBuf,
+    /// The version of upstream members that start from the snapshot.
+    pub(crate) upstream_version: UpstreamVersion,
     pub(crate) state: MemberState,
     pub(crate) load: Load,
     pub(crate) runtime: tokio::runtime::Runtime,
@@ -123,6 +125,7 @@ impl SavedSnapshot {
     /// Returns the settings for a restored member whose data directory is `name`.
     pub(crate) fn launch_spec(&self, kind: EtcdKind, name: &str) -> LaunchSpec {
         LaunchSpec::new(kind, &self.directory.path().join(name))
+            .with_upstream(self.upstream_version)
     }
 
     /// Starts a restored member, and checks that it has the saved state and accepts writes.
@@ -147,14 +150,26 @@ impl SavedSnapshot {
 
 /// Starts a member of the given kind, writes random data, saves a snapshot with the matching
 /// etcdctl, and stops the member.
-pub(crate) fn save_snapshot(kind: EtcdKind, name: &str, flags: &[&str]) -> SavedSnapshot {
+pub(crate) fn save_snapshot(kind: EtcdKind, name: &str) -> SavedSnapshot {
+    save_snapshot_at_version(kind, name, UpstreamVersion::default())
+}
+
+/// Like [`save_snapshot`], but for a cluster that `upstream_version` can run.
+pub(crate) fn save_snapshot_at_version(
+    kind: EtcdKind,
+    name: &str,
+    upstream_version: UpstreamVersion,
+) -> SavedSnapshot {
     let etcdctl = match kind {
         EtcdKind::Mainstay => mainstay_binary("etcdctl"),
         EtcdKind::Upstream => require_upstream_binary(UpstreamBinary::Etcdctl),
     };
     let directory = TestDirectory::new(&format!("restore-{name}"));
     let mut spec = LaunchSpec::new(kind, &directory.path().join("source.etcd"));
-    spec.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    spec.upstream_version = upstream_version;
+    if kind == EtcdKind::Mainstay {
+        spec.flags.push(upstream_version.initial_cluster_version_flag());
+    }
     let member = spec.run();
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -173,7 +188,15 @@ pub(crate) fn save_snapshot(kind: EtcdKind, name: &str, flags: &[&str]) -> Saved
     assert!(!file.with_extension("db.part").exists());
     member.stop();
 
-    SavedSnapshot { directory, file, data_dir: spec.data_dir, state, load, runtime }
+    SavedSnapshot {
+        directory,
+        file,
+        data_dir: spec.data_dir,
+        upstream_version,
+        state,
+        load,
+        runtime,
+    }
 }
 
 /// A running member of any etcd version, which is killed on drop.

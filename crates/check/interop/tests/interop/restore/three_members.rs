@@ -76,9 +76,7 @@ fn three_members_restored_from_one_snapshot_form_cluster() {
     let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl);
 
     for kind in [EtcdKind::Upstream, EtcdKind::Mainstay] {
-        let flags: &[&str] =
-            if kind == EtcdKind::Mainstay { &["--initial-cluster-version=3.5"] } else { &[] };
-        let snapshot = save_snapshot(kind, "trio", flags);
+        let snapshot = save_snapshot(kind, "trio");
 
         // Start each kind of member on the other tool's directories, and Mainstay on its own.
         let [restored_by_mainstay, restored_by_upstream] =
@@ -103,7 +101,7 @@ fn three_members_restored_from_one_snapshot_form_cluster() {
 #[ignore = "needs upstream etcd"]
 fn restore_with_bump_revision_writes_same_files_as_upstream() {
     let upstream_etcdutl = require_upstream_binary(UpstreamBinary::Etcdutl);
-    let snapshot = save_snapshot(EtcdKind::Upstream, "raised", &[]);
+    let snapshot = save_snapshot(EtcdKind::Upstream, "raised");
 
     let [restored_by_mainstay, restored_by_upstream] =
         create_twin_clusters([EtcdKind::Mainstay; 2]);
@@ -126,7 +124,7 @@ fn restore_with_bump_revision_writes_same_files_as_upstream() {
 
 #[test]
 fn restore_warns_if_old_members_could_rejoin() {
-    let snapshot = save_snapshot(EtcdKind::Mainstay, "rejoin", &[]);
+    let snapshot = save_snapshot(EtcdKind::Mainstay, "rejoin");
     let etcdutl = mainstay_binary("etcdutl");
     let [old_cluster, new_cluster] = create_twin_clusters([EtcdKind::Mainstay; 2]);
     let has_warning = |log: String| log.contains("--initial-cluster-token");

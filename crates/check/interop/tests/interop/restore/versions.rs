@@ -81,9 +81,9 @@ fn check_restore_for_each_target(
 
 fn check_snapshot_exchange_with(upstream_version: UpstreamVersion) {
     let upstream = upstream_version.binary();
-    let etcd_35 = require_upstream_binary(UpstreamBinary::Etcd);
+    let etcd_35 = require_upstream_binary(UpstreamBinary::Etcd35);
     let version = upstream_version.cluster_version();
-    let flag = format!("--initial-cluster-version={version}");
+    let flag = upstream_version.initial_cluster_version_flag();
     let mainstay = mainstay_binary("etcd");
 
     for (source_binary, flags) in [(&upstream, &[][..]), (&mainstay, &[flag.as_str()][..])] {
@@ -126,7 +126,7 @@ fn soak_snapshots_are_interchangeable_with_etcd_3_6() {
 }
 
 #[test]
-#[ignore = "soak: builds etcd's server module"]
+#[ignore = "soak: starts twelve members in turn"]
 fn soak_snapshots_are_interchangeable_with_etcd_3_7() {
     check_snapshot_exchange_with(UpstreamVersion::V37);
 }

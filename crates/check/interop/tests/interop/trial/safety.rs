@@ -11,7 +11,8 @@ use std::thread;
 use mainstay_client::Client;
 use mainstay_interop::signal::{self, Signal};
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, long_timeouts, mainstay_binary,
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamVersion, long_timeouts,
+    mainstay_binary,
 };
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
@@ -157,7 +158,10 @@ fn etcdctl_trial_stops_at_memory_limit() {
 fn etcdctl_trial_succeeds_only_if_it_confirms_absence_of_v2_keys() {
     let directory = TestDirectory::new("trial-v2");
     let data_dir = directory.path().join("m.etcd");
-    let member = LaunchSpec::new(EtcdKind::Upstream, &data_dir).flag("--enable-v2").run();
+    let member = LaunchSpec::new(EtcdKind::Upstream, &data_dir)
+        .with_upstream(UpstreamVersion::V3516)
+        .flag("--enable-v2")
+        .run();
     let run_trial = |settings: &str| {
         let path = directory.path().join("etcd.env");
         fs::write(&path, settings).expect("the file is writable");

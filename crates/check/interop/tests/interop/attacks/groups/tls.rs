@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamVersion, free_ports,
+};
 use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_testing::http2::encode_preface;
 use mainstay_testing::{MemberPorts, TIMEOUT};
@@ -100,7 +102,8 @@ impl TlsTarget {
         replace_file(directory.path(), "crl", ca.issue_crl(&[&REVOKED_SERIAL.to_be_bytes()]));
 
         let MemberPorts { client: port, peer: extra_port } = free_ports();
-        let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+        let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"))
+            .with_upstream(UpstreamVersion::V3516);
         let metrics_port = spec.ports.client;
         let path = |name: &str| directory.path().join(name).display().to_string();
         let mut flags = vec![
