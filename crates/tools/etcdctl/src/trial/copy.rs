@@ -66,6 +66,9 @@ impl TrialCopy {
         let options = ClientOptions {
             skip_verify: has_tls,
             send_bytes_max: i32::MAX as usize,
+            // The member runs at a low priority, so a busy host can delay its response to a ping.
+            // A local socket closes when the member exits.
+            keepalive_timeout: Duration::from_hours(1),
             ..ClientOptions::default()
         };
 
