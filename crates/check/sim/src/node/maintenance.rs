@@ -45,18 +45,27 @@ impl MaintenanceChecker {
 
         let old_count = self.pending.len();
         let is_leader = status.role == Role::Leader;
+        // Raft would discard a membership change now, so it has to wait (docs/design/elections.md).
+        let must_hold_changes = is_leader
+            && raft.entry_term(status.applied.next()).is_some_and(|term| term < status.term);
         match input {
             RaftInput::Tick => self.check_deadline(raft),
             RaftInput::Propose { id, data } if is_maintenance(data) => {
                 self.track(data.clone(), Some(*id));
             }
-            RaftInput::ProposeConfChange { id, .. } => self.track(Bytes::new(), Some(*id)),
+            RaftInput::ProposeConfChange { id, .. } if !must_hold_changes => {
+                self.track(Bytes::new(), Some(*id));
+            }
             RaftInput::ProposeAsLeader { term, data, .. } if is_leader && *term == status.term => {
                 self.track(data.clone(), None);
             }
             RaftInput::Peer(message) if is_leader && message.kind == MessageKind::Prop => {
                 for entry in &message.entries {
-                    if entry.kind != EntryKind::Normal || is_maintenance(&entry.data) {
+                    let is_due = match entry.kind {
+                        EntryKind::Normal => is_maintenance(&entry.data),
+                        _ => !must_hold_changes,
+                    };
+                    if is_due {
                         self.track(identify(entry), None);
                     }
                 }
