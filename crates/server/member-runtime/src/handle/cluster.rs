@@ -25,6 +25,9 @@ use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 use crate::storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 use crate::threads::stop::StopReason;
 
+/// The longest time for which a leadership transfer delays a removal. etcdctl waits for 5 seconds.
+const TRANSFER_BEFORE_REMOVAL_MAX: Duration = Duration::from_secs(3);
+
 impl MemberHandle {
     /// Accepts a message from a peer without blocking. If the inbox is full, the message is dropped
     /// as if the network had lost it. A snapshot is accepted only once its database is on disk; see
@@ -228,11 +231,15 @@ impl MemberHandle {
     /// Fails in the same cases as [`MemberHandle::change_membership`].
     pub async fn remove_member(&self, id: MemberId) -> Result<Vec<Member>, RequestError> {
         if self.raft_status().leader == id {
-            // Raft abandons a transfer after one election timeout, and the election may take another.
-            let timeout = 2 * self.shared.options.election_timeout;
+            // The successor needs up to one election timeout to catch up, and one to be elected.
+            let timeout = TRANSFER_BEFORE_REMOVAL_MAX.min(2 * self.shared.options.election_timeout);
             let result = tokio::time::timeout(timeout, self.replace_leader(id)).await;
             if let Err(error) = result.unwrap_or(Err(RequestError::LeaderTransferTimeout)) {
                 tracing::warn!(%error, "leadership transfer failed");
+                if self.is_leader() {
+                    // Naming the leader itself cancels the transfer, which holds up proposals.
+                    self.send(Command::TransferLeader(self.shared.identity.member))?;
+                }
             }
         }
 
@@ -318,7 +325,8 @@ impl MemberHandle {
         Ok(())
     }
 
-    /// Transfers leadership to the longest-connected voter, in preparation for a planned shutdown.
+    /// Transfers leadership in preparation for a shutdown or removal. Among the connected voters,
+    /// prefers the longest log, then a recent response, and then the oldest connection.
     /// Does nothing if this member is not the leader or no other voter is connected.
     ///
     /// # Errors
@@ -330,13 +338,14 @@ impl MemberHandle {
 
         let local_id = self.shared.identity.member;
         let transport = &self.shared.transport;
-        let voters = self.membership().voters();
-        let other_voters = voters.into_iter().filter(|id| *id != local_id);
-        let candidates = other_voters.filter_map(|id| {
-            transport.connected_for(id).map(|connected_time| (connected_time, id))
+        let peers = self.replication_progress().await?;
+        let other_voters = peers.iter().filter(|peer| peer.id != local_id && !peer.is_learner);
+        let candidates = other_voters.filter_map(|peer| {
+            let connected_time = transport.connected_for(peer.id)?;
+            Some((peer.matched, peer.recent_active, connected_time, peer.id))
         });
         match candidates.max() {
-            Some((_, transferee)) => self.move_leader(transferee).await,
+            Some((.., transferee)) => self.move_leader(transferee).await,
             None => Ok(()),
         }
     }
