@@ -44,8 +44,9 @@ impl Generator {
             12..28 => Op::Txn {
                 key: self.next_key(),
                 version: self.rng.below(2).cast_signed(),
-                success: self.next_branch(),
-                failure: self.next_branch(),
+                // etcd serves a transaction without operations as a serializable read.
+                success: self.next_branch(1),
+                failure: self.next_branch(0),
             },
             28..35 if self.leases.len() < LEASES_PER_WRITER_MAX => {
                 Op::Grant { lease: self.next_id(), ttl: LONG_TTL_SECS }
@@ -103,8 +104,9 @@ impl Generator {
         Write::Put { key, value: self.next_value(), lease }
     }
 
-    fn next_branch(&mut self) -> Vec<Write> {
-        let keys: BTreeSet<String> = (0..self.rng.below(5)).map(|_| self.next_key()).collect();
+    fn next_branch(&mut self, writes_min: u64) -> Vec<Write> {
+        let key_count = self.rng.below(5).max(writes_min);
+        let keys: BTreeSet<String> = (0..key_count).map(|_| self.next_key()).collect();
         let writes = keys.into_iter().map(|key| match self.rng.below(3) {
             0 => Write::Delete(Keys::single(key)),
             _ => self.next_put_of(key),
