@@ -170,17 +170,13 @@ bugs! {
     RespondBeforeSync = "answer-before-sync",
         "a write is acknowledged before the log is synced";
 
-    /// Some thread must wake up to replicate deferred proposals (docs/design/rounds.md).
-    ReplicationTimerLost = "lost-hand-over",
-        "the log thread is not told when the next replication round is due";
+    /// Every queued proposal must reach Raft (docs/design/consensus-threading.md).
+    QueuedProposalLost = "queued-proposal-lost",
+        "a deposed leader drops its next proposal";
 
-    /// A deferred proposal must survive a change of leader (docs/design/rounds.md).
-    DeferredProposalLost = "kept-forgotten",
-        "a deposed leader drops a proposal deferred to the next replication round";
-
-    /// A deferred proposal must be passed to Raft only once (docs/design/rounds.md).
-    DeferredProposalDuplicated = "kept-proposed-twice",
-        "a deposed leader forwards a deferred proposal twice";
+    /// A queued proposal must be passed to Raft only once (docs/design/consensus-threading.md).
+    QueuedProposalDuplicated = "queued-proposal-duplicated",
+        "a deposed leader forwards its next proposal twice";
 
     /// Any leader must disarm the alarm once the disks have space again (docs/design/full-disk.md).
     DiskAlarmStays = "disk-alarm-stays",

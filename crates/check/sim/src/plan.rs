@@ -66,9 +66,6 @@ pub(crate) struct RunPlan {
     pub(crate) apply_delay_max: Time,
     /// Interval between database commits.
     pub(crate) db_commit_interval: Time,
-    /// Maximum interval between replication rounds. It is much longer than in production, because
-    /// simulated clients are slow.
-    pub(crate) replication_interval_max: Time,
     /// Queue limits, most of which are small enough to be reached.
     pub(crate) limits: ByteLimits,
     pub(crate) snapshot_count: u64,
@@ -145,7 +142,6 @@ impl RunPlan {
             sync_time_max: pick(rng, &[MS, 4 * MS, 20 * MS]),
             apply_delay_max: pick(rng, &[MS / 2, MS, 20 * MS]),
             db_commit_interval: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
-            replication_interval_max: pick(rng, &[0, 50 * MS, SECOND]),
             limits: random_queue_limits(rng, has_slow_election),
             snapshot_count: pick(rng, &[10, 30, 100]),
             catchup_entries: pick(rng, &[1, 10, 60]),

@@ -116,9 +116,6 @@ pub struct Config {
     /// Whether damaged or missing files are repaired from another member at startup (Mainstay
     /// only, default true).
     pub repair_from_peers: bool,
-    /// Maximum time that a leader delays a write in order to replicate it in one batch with later
-    /// writes. Zero sends each write immediately.
-    pub max_round_interval: Duration,
     /// Continuous backup settings. `None` disables the archive.
     pub archive: Option<ArchiveConfig>,
     /// Background verification of database pages.

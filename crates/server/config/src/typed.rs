@@ -101,7 +101,6 @@ fn convert_flags(
         downgrade_check_time: source.get_duration("downgrade-check-time")?,
         old_members_with_auth: source.get_bool("unsafe-old-members-with-auth"),
         repair_from_peers: source.get_bool("repair-from-peers"),
-        max_round_interval: source.get_duration("max-round-interval")?,
         archive: read_archive_config(source)?,
         scrub: read_scrub_config(source)?,
         lease_checkpoint_interval: source.get_duration("lease-checkpoint-interval")?,

@@ -110,7 +110,6 @@ pub(crate) fn runtime_options(
             .as_ref()
             .map(|archive| Arc::new(mainstay_member_runtime::ArchiveLink::new(archive.log_bytes))),
         repair_timeout: REPAIR_TIMEOUT,
-        round_interval_max: config.max_round_interval,
         scrub_period: config.scrub.period,
         scrub_bytes_per_second: config.scrub.rate_megabytes.saturating_mul(1_000_000),
         initial_cluster: other_initial_members(config),

@@ -2,7 +2,7 @@
 //!
 //! A put passes through this file from top to bottom:
 //!
-//! 1. `process_commands` dequeues the proposal, and may defer it to the next replication round.
+//! 1. `process_commands` dequeues the proposal.
 //! 2. `execute_command` passes the proposal to Raft, which appends an entry.
 //! 3. `execute_effects` sends the entry to the followers.
 //! 4. `persist` gives the entry to the log thread.
@@ -10,7 +10,7 @@
 //!
 //! One pass through these steps is a *turn*. It usually runs on whichever thread has new input; see
 //! `raft_lock`. It never writes to a disk or socket and applies no entries, so that heartbeats and
-//! their responses are sent on time. `rounds` explains why proposals are deferred.
+//! their responses are sent on time.
 //!
 //! # Invariants
 //!
@@ -26,7 +26,6 @@ mod peers;
 mod proposals;
 pub(crate) mod raft_lock;
 mod reads;
-mod rounds;
 pub(crate) mod status;
 mod timers;
 
@@ -39,7 +38,7 @@ use mainstay_raft::{Entry, RaftNodeStatus, StepError};
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_types::{Index, MemberId};
 
-use crate::hooks::{SafetyStep, Tunable};
+use crate::hooks::SafetyStep;
 use crate::options::queue_allowance;
 use crate::peers::auth_barrier::AuthBarrier;
 use crate::peers::transport::DbCopy;
@@ -54,7 +53,7 @@ use apply_progress::ApplyProgress;
 use command::{Command, LoopControl, reply_all};
 use leadership_log::LeadershipLog;
 use log_writes::LogWrites;
-use proposals::{ProposalBatcher, ProposalWaiters};
+use proposals::ProposalWaiters;
 use raft_lock::CommandProcessor;
 use reads::PendingReads;
 use status::StatusUpdate;
@@ -75,7 +74,6 @@ pub(crate) struct Consensus {
     /// An empty buffer, which is reused for each batch of effects.
     effects: Vec<Effect>,
 
-    batcher: ProposalBatcher,
     waiters: ProposalWaiters,
     reads: PendingReads,
     log_writes: LogWrites,
@@ -105,7 +103,6 @@ impl Consensus {
             raft_node,
             commands,
             effects: Vec::new(),
-            batcher: ProposalBatcher::new(shared.options.round_interval_max),
             waiters: ProposalWaiters::default(),
             reads: PendingReads::default(),
             log_writes: LogWrites::new(status.durable),
@@ -127,11 +124,6 @@ impl Consensus {
         &mut self.raft_node
     }
 
-    /// Returns the state of the next replication round, for the simulator.
-    pub(crate) fn batcher(&self) -> &ProposalBatcher {
-        &self.batcher
-    }
-
     /// Always `false` outside the simulator, so a reader can skip every branch that this guards.
     fn has_planted_bug(&self, step: SafetyStep) -> bool {
         self.shared.hooks.has_planted_bug(step)
@@ -145,9 +137,6 @@ impl Consensus {
         }
         self.poll_applied_index();
 
-        if self.batcher.next_round_at().is_some_and(|deadline| deadline <= now) {
-            self.submit_deferred_proposals();
-        }
         self.process_commands();
         if let Some(ctx) = self.reads.issue_context() {
             self.feed(RaftInput::ReadIndex(ctx));
@@ -163,29 +152,13 @@ impl Consensus {
     fn process_commands(&mut self) {
         for _ in 0..COMMANDS_PER_BATCH_MAX {
             let Some(command) = self.commands.try_recv() else { return };
-            if let Some(command) = self.batcher.defer_or_return(command) {
-                self.execute_command(command);
-            }
-
+            self.execute_command(command);
             if self.is_stopping {
-                self.submit_deferred_proposals();
                 return;
-            }
-            if self.batcher.is_full() {
-                self.submit_deferred_proposals();
             }
         }
         // The limit was reached, so more commands may be queued.
         self.shared.consensus.request_queue_recheck();
-    }
-
-    /// Starts the next replication round by passing the deferred proposals to Raft. The caller must
-    /// drain the queue afterwards, because proposals were queued without a wake-up until now.
-    fn submit_deferred_proposals(&mut self) {
-        self.shared.consensus.set_waiting_for_round(false);
-        for command in self.batcher.take_batch() {
-            self.execute_command(command);
-        }
     }
 
     fn execute_command(&mut self, command: Command) {
@@ -347,34 +320,7 @@ impl Consensus {
 
     fn persist(&mut self, request: PersistRequest) {
         self.log_writes.record_submitted(&request);
-        let mut next_round_at = self.schedule_next_replication_round(&request.entries);
-        if self.has_planted_bug(SafetyStep::HandOverRoundTimer) {
-            next_round_at = None;
-        }
-        self.shared.log.persist(request, next_round_at);
-    }
-
-    /// Records the start of a replication round, if this member is a leader with followers. Returns
-    /// when the next round may start, if proposals must wait for it.
-    fn schedule_next_replication_round(&mut self, entries: &[Entry]) -> Option<Duration> {
-        let has_followers = self.shared.is_leader() && !self.raft_node.is_lone_leader();
-        if !has_followers {
-            return None;
-        }
-
-        let now = self.shared.clock.now();
-        let interval = self.batcher.record_round(now, entries)?;
-        let interval_micros =
-            self.shared.hooks.tune(Tunable::RoundIntervalMicros, interval.as_micros() as u64);
-        let interval = Duration::from_micros(interval_micros);
-        self.shared.stats.round_interval_micros.set(interval_micros as i64);
-        if interval.is_zero() || self.is_stopping {
-            return None;
-        }
-
-        self.batcher.defer_until(now + interval);
-        self.shared.consensus.set_waiting_for_round(true);
-        self.batcher.next_round_at()
+        self.shared.log.persist(request);
     }
 
     fn apply(&mut self, entries: Vec<Entry>) {
@@ -384,10 +330,6 @@ impl Consensus {
             durable_index = commit_index;
         }
         self.apply_progress.record_sent_entries(&entries, commit_index, durable_index);
-
-        if let Some(last_entry) = entries.last() {
-            self.batcher.record_commit(self.shared.clock.now(), last_entry.index);
-        }
         self.shared.apply.apply(entries);
     }
 

@@ -624,17 +624,13 @@ impl MemberHandle {
         self.shared.stats.proposals_failed.get()
     }
 
-    /// Queues a command for Raft. It is then processed in one of three ways:
+    /// Queues a command for Raft.
     ///
-    /// 1. If it is a proposal and the leader is waiting for its next replication round, no thread
-    ///    is woken. The log thread runs Raft when the round is due.
-    /// 2. Otherwise, if the calling thread has a mailbox, its [`MemberHandle::run_mailbox`] task is
-    ///    scheduled. That task runs Raft on this thread, once for all commands queued by then.
-    /// 3. Otherwise, the consensus thread is woken to run Raft.
+    /// If the calling thread has a mailbox, its [`MemberHandle::run_mailbox`] task runs Raft, once
+    /// for all commands queued by then. Otherwise, the consensus thread is woken.
     ///
     /// Any thread that runs Raft sooner also picks up the command; see `consensus::raft_lock`.
     fn send_batched(&self, command: Command) -> Result<(), RequestError> {
-        let is_proposal = matches!(command, Command::Propose { .. });
         let result =
             self.shared.consensus.try_send_without_wakeup(command).map_err(to_request_error);
         // The queue fills up only if Raft stalls and commands of cancelled callers accumulate.
@@ -642,12 +638,6 @@ impl MemberHandle {
             self.options().memory.client_limits().record_refusal(Limit::Memory, "");
         }
         result?;
-
-        // A replication round clears this flag before draining the queue, and the proposal is
-        // already queued. So if the flag is still set, the next round will see the proposal.
-        if is_proposal && self.shared.consensus.is_waiting_for_round() {
-            return Ok(());
-        }
 
         let is_deferred = mailbox::defer_to_mailbox_task();
         if !is_deferred {

@@ -65,11 +65,9 @@ impl dyn RuntimeHooks + '_ {
 
 impl RuntimeHooks for () {}
 
-/// A limit or interval that the simulator may override.
+/// A limit that the simulator may override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tunable {
-    /// Microseconds between a leader's replication rounds.
-    RoundIntervalMicros,
     /// Maximum number of responses queued for one watch stream.
     OutboxResponses,
     /// Maximum bytes of events queued for the watch thread. Read once at startup.
@@ -97,8 +95,6 @@ pub enum Tunable {
 /// A step that is required for correctness. The simulator plants a bug by omitting one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SafetyStep {
-    /// Tell the log thread when the next replication round is due.
-    HandOverRoundTimer,
     /// Assert that the log thread has synced the entries that are sent to the applier.
     ApplyOnlyDurableEntries,
     /// Commit a received snapshot before writing the entries that follow it.

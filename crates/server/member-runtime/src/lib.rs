@@ -17,7 +17,6 @@
 //! - The *log*, *apply* and *watch threads* are the workers that currently have those parts. They
 //!   swap parts between turns (`threads/workers.rs`), so no state may be tied to a thread.
 //! - A *shard* is a thread that serves a subset of the client connections.
-//! - A *replication round* replicates one batch of entries to a quorum.
 //!
 //! Start reading at [`MemberRuntime::start`]. To follow a put, read [`MemberHandle::propose_as`]
 //! and then `consensus.rs`, `storage/log_thread.rs` and `apply.rs`. To follow a watch, read

@@ -35,8 +35,6 @@ pub struct RuntimeOptions {
     pub tick: Duration,
     /// `--election-timeout`.
     pub election_timeout: Duration,
-    /// `--max-round-interval`: how long a leader may defer a proposal to batch it with others.
-    pub round_interval_max: Duration,
     /// `--pre-vote`.
     pub pre_vote: bool,
     /// `--initial-election-tick-advance`: shorten the first election timeout once a peer connects.
@@ -306,7 +304,6 @@ impl Default for RuntimeOptions {
             learners_max: limits::LEARNERS_DEFAULT,
             tick: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
-            round_interval_max: Duration::from_millis(4),
             pre_vote: true,
             initial_election_tick_advance: true,
             snapshot_count: limits::SNAPSHOT_COUNT_DEFAULT,

@@ -3,7 +3,6 @@
 use std::any::Any;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mainstay_apply::StateMachine;
 use mainstay_raft_node::RaftNode;
@@ -93,16 +92,6 @@ impl SimulatedMember {
     /// Locks the state machine for inspection.
     pub fn state_machine(&self) -> impl Deref<Target = StateMachine> {
         MutexGuard::map(self.applier.lock(), |applier| &mut applier.state_machine)
-    }
-
-    /// Returns when the next replication round is due, if one is scheduled.
-    pub fn next_replication_round(&self) -> Option<Duration> {
-        self.consensus().batcher().next_round_at()
-    }
-
-    /// Returns the number of proposals that are waiting for the next replication round.
-    pub fn deferred_proposal_count(&self) -> usize {
-        self.consensus().batcher().deferred_count()
     }
 
     /// Returns the current sizes of the queues outside Raft.

@@ -178,8 +178,6 @@ mainstay_metrics::declare! {
         pub learners_not_promoted: ReasonCounts,
         /// `etcd_server_apply_duration_seconds`, indexed by [`ApplyOp`].
         pub apply: [ApplyStats; ApplyOp::ALL.len()],
-        /// `mainstay_raft_round_interval_seconds`: the replication interval, in microseconds.
-        pub round_interval_micros: Gauge,
         /// The watchdog's latest result, for `mainstay_stuck_threads` and the health endpoints.
         pub stuck: ArcSwap<StuckThreads>,
         /// Pauses of the whole process, as measured by the watchdog.

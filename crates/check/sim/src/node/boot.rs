@@ -273,14 +273,13 @@ impl Node {
     fn build_process(&self, ctx: &mut SimContext, booted_member: BootedMember) -> RunningNode {
         // These bugs also withhold proposals, but exist to prove other checkers.
         let checks_maintenance =
-            !ctx.has_bug(Bug::RevokeByDeposed) && !ctx.has_bug(Bug::DeferredProposalLost);
+            !ctx.has_bug(Bug::RevokeByDeposed) && !ctx.has_bug(Bug::QueuedProposalLost);
         let observer = Arc::new(RuntimeObserver {
             observations: Mutex::default(),
             planted_bug: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
             rng: Mutex::new(ctx.rng.fork()),
             features: Arc::clone(&ctx.features),
             threads_holding_locks: Mutex::default(),
-            replication_interval_max: ctx.plan.replication_interval_max,
             handle: Mutex::default(),
             last_auth_change: Mutex::default(),
             awaits_leader: false.into(),

@@ -167,11 +167,7 @@ impl RunningNode {
 
         let is_deposed = previous_status.role == Role::Leader && status.role != Role::Leader;
         if is_deposed {
-            let deferred_proposals = self.member.deferred_proposal_count();
-            if deferred_proposals > 0 {
-                ctx.stats.increment("leaders deposed with kept proposals");
-                self.notify_bug_of_step_down();
-            }
+            self.notify_bug_of_step_down();
         }
     }
 

@@ -25,7 +25,6 @@ use parking_lot::Mutex;
 
 use super::maintenance::MaintenanceChecker;
 use super::planted::PlantedBug;
-use crate::plan::Time;
 
 /// Number of applied entries between two checks of the whole state.
 const DIGEST_INTERVAL_ENTRIES: u64 = 64;
@@ -86,8 +85,6 @@ pub(super) struct RuntimeObserver {
     pub(super) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// The threads that are stalled while holding their locks.
     pub(super) threads_holding_locks: Mutex<Vec<PartName>>,
-    /// Maximum interval between two replication rounds.
-    pub(super) replication_interval_max: Time,
     /// The member's handle, used to read its published state between two applied entries.
     pub(super) handle: Mutex<Option<MemberHandle>>,
     /// Set if the previous entry changed users or roles.
@@ -239,8 +236,6 @@ impl RuntimeHooks for RuntimeObserver {
     fn tune(&self, setting: Tunable, default_value: u64) -> u64 {
         let mut rng = self.rng.lock();
         match setting {
-            Tunable::RoundIntervalMicros if rng.one_in(4) => 0,
-            Tunable::RoundIntervalMicros => rng.below(self.replication_interval_max + 1),
             Tunable::OutboxResponses => 1,
             Tunable::WatchQueueBytes => WATCH_QUEUE_BYTES,
             Tunable::SmallWatchResponseBytes => rng.below(400),

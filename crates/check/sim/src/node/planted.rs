@@ -66,7 +66,7 @@ struct BugState {
     was_disk_full: bool,
     has_been_leader: bool,
     has_received_snapshot: bool,
-    was_deposed_with_proposals: bool,
+    was_deposed: bool,
 }
 
 impl PlantedBug {
@@ -83,8 +83,7 @@ impl PlantedBug {
     /// Returns whether the bug makes the runtime skip this safety step.
     pub(super) fn skips_safety_step(&mut self, step: SafetyStep) -> bool {
         match (self.bug, step) {
-            (Bug::ReplicationTimerLost, SafetyStep::HandOverRoundTimer)
-            | (Bug::AckBeforeSync | Bug::AckOnFullDisk, SafetyStep::ApplyOnlyDurableEntries)
+            (Bug::AckBeforeSync | Bug::AckOnFullDisk, SafetyStep::ApplyOnlyDurableEntries)
             | (Bug::StateWithEntries, SafetyStep::CommitReceivedSnapshot)
             | (Bug::VoteForgotten, SafetyStep::RestoreVote)
             | (Bug::LastEntryDropped, SafetyStep::RestoreLastEntry)
@@ -232,12 +231,12 @@ impl PlantedBug {
         data: Bytes,
     ) -> Option<RaftInput> {
         let make_input = || RaftInput::Propose { id, data: data.clone() };
-        let was_deferred = std::mem::take(&mut self.state.was_deposed_with_proposals);
+        let was_deposed = std::mem::take(&mut self.state.was_deposed);
         let due_tick = self.state.ticks + self.rng.below(50);
 
         match self.bug {
-            Bug::DeferredProposalLost if was_deferred => return None,
-            Bug::DeferredProposalDuplicated if was_deferred => raft.feed(make_input()),
+            Bug::QueuedProposalLost if was_deposed => return None,
+            Bug::QueuedProposalDuplicated if was_deposed => raft.feed(make_input()),
             Bug::ProposedTwice if raft.status().leader.is_none() => {
                 self.state.delayed_inputs.push(DelayedInput { due_tick, input: make_input() })
             }
@@ -360,7 +359,7 @@ impl PlantedBug {
 impl RunningNode {
     pub(super) fn notify_bug_of_step_down(&self) {
         if let Some(bug) = &self.observer.planted_bug {
-            bug.lock().state.was_deposed_with_proposals = true;
+            bug.lock().state.was_deposed = true;
         }
     }
 

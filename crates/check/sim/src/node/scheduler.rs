@@ -262,23 +262,11 @@ impl RunningNode {
     /// wake-up, so it would otherwise show only as higher latency.
     pub(super) fn check_no_lost_wakeups(&self, ctx: &SimContext) {
         let id = self.id;
-        let next_round = self.member.next_replication_round();
-        let deferred_proposals = self.member.deferred_proposal_count();
-        let mut has_wakeup_for_replication = false;
-
         for thread in &self.threads {
             let name = thread.name;
             let is_sleeping = thread.waits_for_input();
             let is_inbox_empty = thread.part.inbox().is_empty();
-            let awaits_replication_round = name == PartName::Consensus && next_round.is_some();
-            assert!(
-                !is_sleeping || is_inbox_empty || awaits_replication_round,
-                "{name:?} of {id} sleeps with work queued"
-            );
-            if matches!(name, PartName::Consensus | PartName::Log) {
-                has_wakeup_for_replication |=
-                    !is_sleeping || thread.timer.is_some() && thread.timer <= next_round;
-            }
+            assert!(!is_sleeping || is_inbox_empty, "{name:?} of {id} sleeps with work queued");
 
             // Exempt `Bug::SnapshotAhead`. It skips a commit and so would fail this check, but the
             // point of that bug is to test whether the checkers notice its bad snapshot.
@@ -288,18 +276,9 @@ impl RunningNode {
                 let pending_rows = self.handle().backend().pending_ops();
                 assert!(pending_rows == 0, "the committer of {id} sleeps while rows wait for it");
             }
-            if name == PartName::Consensus && is_inbox_empty && deferred_proposals == 0 {
+            if name == PartName::Consensus && is_inbox_empty {
                 assert!(self.proposals.queued.is_empty(), "{id} has forgotten a proposal");
             }
         }
-
-        assert!(
-            has_wakeup_for_replication || next_round.is_none(),
-            "no thread of {id} wakes up for the next round"
-        );
-        assert!(
-            deferred_proposals == 0 || next_round.is_some(),
-            "{id} defers proposals without scheduling a replication round"
-        );
     }
 }

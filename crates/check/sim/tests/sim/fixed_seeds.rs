@@ -32,7 +32,6 @@ const REQUIRED_EVENTS: [&str; 43] = [
     "reads of the log files for a follower",
     "starts on the cache of a failed sync",
     "fault: outdated rows of the membership",
-    "leaders deposed with kept proposals",
     "snapshots installed",
     "starts from a checkpoint of the index",
     "pieces read behind a compaction",

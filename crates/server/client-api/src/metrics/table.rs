@@ -112,11 +112,6 @@ fn report_proposals(table: &mut MetricsTable, member: &LocalMember) {
         raft_status.applied.0 as f64,
     );
     table.gauge(
-        "mainstay_raft_round_interval_seconds",
-        "Minimum time between this leader's last replication round and the next; 0 on followers.",
-        stats.round_interval_micros.get() as f64 / 1e6,
-    );
-    table.gauge(
         "etcd_server_proposals_pending",
         "Number of pending proposals.",
         sizes.proposals_pending as f64,

@@ -166,7 +166,6 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("mainstay_disk_reserve_bytes", Positive),
     ("mainstay_logs_restarted_total", Zero),
     // A single voter never delays writes to batch their replication.
-    ("mainstay_raft_round_interval_seconds", Zero),
 ];
 
 /// Returns the sum of the values or observations of each family.

@@ -43,15 +43,6 @@ pub(super) const MAINSTAY_FLAGS: &[FlagSpec] = &[
     ),
     flag(
         Works,
-        "max-round-interval",
-        Duration,
-        "4ms",
-        "=",
-        "Maximum time a busy leader delays a write so that several writes share messages and disk \
-         syncs. 0 sends each write immediately.",
-    ),
-    flag(
-        Works,
         "insight",
         Bool,
         "true",

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_raft::{ConfChange, Message, MessageKind, PeerStatus};
+use mainstay_raft::{ConfChange, Message, PeerStatus};
 use mainstay_types::{MemberId, Term};
 use tokio::sync::oneshot;
 
@@ -49,17 +49,6 @@ impl Command {
                 data.len() as u64
             }
             _ => 0,
-        }
-    }
-
-    /// Returns whether the command makes a leader append entries.
-    pub(super) fn is_proposal(&self) -> bool {
-        match self {
-            Command::Propose { .. }
-            | Command::ProposeAsLeader { .. }
-            | Command::ProposeChange { .. } => true,
-            Command::Peer { message, .. } => message.kind == MessageKind::Prop,
-            _ => false,
         }
     }
 }

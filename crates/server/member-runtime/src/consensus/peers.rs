@@ -182,7 +182,6 @@ impl Consensus {
     pub(super) fn on_leader_changed(&mut self, role: Role, leader: MemberId, term: Term) {
         self.leadership_log.log_role(&self.shared, role, term);
         self.leadership_log.log_leader(self.shared.identity.member, leader, term);
-        self.shared.stats.round_interval_micros.set(0);
 
         self.restart_lease_countdown(role, term);
         if leader != MemberId::NONE {

@@ -9,7 +9,7 @@
 //!
 //! - A client-serving thread, after it has queued proposals or reads (`MemberHandle::run_mailbox`).
 //! - The peer transport, after it has queued incoming messages (`MemberHandle::process_enqueued`).
-//! - The log thread, after it has persisted a batch, and when the next replication round is due.
+//! - The log thread, after it has persisted a batch.
 //! - The apply thread, after it has applied entries or installed a snapshot.
 //!
 //! The consensus thread ([`ConsensusLoop`]) wakes up for ticks, for commands sent with a wake-up,
@@ -61,7 +61,6 @@ pub(crate) struct RaftLock {
     commands: Sender<Command>,
     proposal_bytes: QueueCounter,
     peer_message_bytes: QueueCounter,
-    is_waiting_for_round: AtomicBool,
     /// Taken out during a turn, so that a panic drops it instead of leaving it half updated for the
     /// next thread.
     state: Mutex<Option<Box<dyn CommandProcessor>>>,
@@ -78,7 +77,6 @@ impl RaftLock {
             commands,
             proposal_bytes: QueueCounter::new(0),
             peer_message_bytes: QueueCounter::new(0),
-            is_waiting_for_round: AtomicBool::new(false),
             state: Mutex::new(None),
             needs_queue_recheck: AtomicBool::new(false),
             consensus_thread_only: AtomicBool::new(true),
@@ -156,17 +154,6 @@ impl RaftLock {
     /// Subtracts the size of a peer message that is no longer waiting for Raft.
     pub(super) fn release_peer_message_bytes(&self, bytes: usize) {
         self.peer_message_bytes.subtract(bytes, Ordering::Relaxed);
-    }
-
-    /// Returns whether this leader is waiting for its next replication round. If so, proposals need
-    /// no wake-up, because the log thread processes them when the round is due.
-    pub(crate) fn is_waiting_for_round(&self) -> bool {
-        self.is_waiting_for_round.load(Ordering::SeqCst)
-    }
-
-    /// Starts or ends the wait for a round. After ending it, the caller must drain the queue.
-    pub(super) fn set_waiting_for_round(&self, is_waiting: bool) {
-        self.is_waiting_for_round.store(is_waiting, Ordering::SeqCst);
     }
 
     /// Stops the consensus thread once the queued commands have been processed.

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::consensus::raft_lock::RaftLock;
 use crate::peers::transport::Transport;
-use crate::threads::part::{NextTurn, Part, earliest_deadline};
+use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::queue_counter::QueueCounter;
 use crate::threads::stop::StopSignal;
@@ -37,7 +37,7 @@ const QUEUE_MAX: usize = 4096;
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 enum LogCommand {
-    Persist { persist: PersistRequest, next_round_at: Option<Duration> },
+    Persist(PersistRequest),
     Snapshot { record: SnapshotRecord, on_recorded: Box<dyn FnOnce() + Send> },
     SyncCommitIndex,
     Stop,
@@ -65,14 +65,12 @@ struct SharedLogState {
 }
 
 impl LogHandle {
-    /// Queues a write, and asks the log thread to run Raft at `next_round_at`.
-    ///
-    /// The log thread wakes up for every replication round anyway, so this timer costs nothing.
-    pub(crate) fn persist(&self, persist: PersistRequest, next_round_at: Option<Duration>) {
+    /// Queues a write.
+    pub(crate) fn persist(&self, persist: PersistRequest) {
         self.log.queued_count.add(1, Ordering::AcqRel);
         self.log.queued_bytes.add(persist.max_encoded_len() as usize, Ordering::Relaxed);
         self.log.progress.record_submitted();
-        self.commands.force_send(LogCommand::Persist { persist, next_round_at });
+        self.commands.force_send(LogCommand::Persist(persist));
     }
 
     /// Returns the number of writes that are queued but not yet durable.
@@ -166,8 +164,6 @@ pub(crate) struct LogWriteLoop {
     on_recorded: Option<Box<dyn FnOnce() + Send>>,
     /// A dequeued command that cannot join the batch, and must run after it.
     postponed_command: Option<LogCommand>,
-    /// When to run Raft for the next replication round.
-    next_round_at: Option<Duration>,
 }
 
 impl LogWriteLoop {
@@ -201,23 +197,18 @@ impl LogWriteLoop {
             batch: None,
             on_recorded: None,
             postponed_command: None,
-            next_round_at: None,
         };
         (handle, part)
     }
 
     fn try_turn(&mut self) -> Result<NextTurn, WalError> {
-        if self.next_round_at.take_if(|due| *due <= self.writer.clock.now()).is_some() {
-            self.consensus.process_pending_work();
-        }
-
         if self.batch.is_none() {
             self.fill_batch();
         }
         let must_notify_raft = self.write_batch()?;
         let has_disk_work =
             self.postponed_command.is_some() || self.writer.segment_preallocation_time().is_some();
-        if !has_disk_work && self.next_round_at.is_none() && self.commands.is_empty() {
+        if !has_disk_work && self.commands.is_empty() {
             workers::begin_handoff();
         }
         if must_notify_raft {
@@ -226,14 +217,11 @@ impl LogWriteLoop {
 
         match self.postponed_command {
             Some(LogCommand::Stop) => self.writer.sync_at_shutdown().map(|()| NextTurn::Never),
-            None if !has_disk_work => Ok(NextTurn::OnInput(self.next_round_at)),
+            None if !has_disk_work => Ok(NextTurn::OnInput(None)),
             None if self.commands.is_empty() => {
                 // The next segment is prepared while the thread is idle.
                 self.writer.prepare_next_segment();
-                Ok(NextTurn::OnInput(earliest_deadline(
-                    self.next_round_at,
-                    self.writer.segment_preallocation_time(),
-                )))
+                Ok(NextTurn::OnInput(self.writer.segment_preallocation_time()))
             }
             _ => Ok(NextTurn::Now),
         }
@@ -245,12 +233,11 @@ impl LogWriteLoop {
         while let Some(command) = self.postponed_command.take().or_else(|| self.commands.try_recv())
         {
             match command {
-                LogCommand::Persist { persist, next_round_at }
+                LogCommand::Persist(persist)
                     if persist.snapshot.is_none() || self.batch.is_none() =>
                 {
                     self.checker.record(&persist);
                     self.batch.get_or_insert_default().add(persist);
-                    self.next_round_at = next_round_at.or(self.next_round_at);
                 }
                 LogCommand::Snapshot { record, on_recorded } if self.batch.is_none() => {
                     self.batch.get_or_insert_default().local_snapshot = Some(record);
