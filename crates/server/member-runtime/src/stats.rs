@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mainstay_apply::{ApplyError, ApplyOp, ApplyReply, LeaseChange};
-use mainstay_metrics::{Counter, Gauge, Histogram};
+use mainstay_metrics::{Counter, Histogram};
 use mainstay_mvcc::MvccOpCounts;
 use mainstay_types::limits::METRIC_REASONS_MAX;
 use parking_lot::Mutex;

@@ -99,7 +99,6 @@ fn report_server(table: &mut MetricsTable, member: &LocalMember) {
 fn report_proposals(table: &mut MetricsTable, member: &LocalMember) {
     let raft_status = member.raft_status();
     let sizes = member.sizes();
-    let stats = member.stats();
 
     table.gauge(
         "etcd_server_proposals_committed_total",
