@@ -20,6 +20,7 @@ errors or misses events. LOAD is one of:
   watch1000s10      1000 watchers of one prefix on 10 streams; results are per delivered event
   watchkeys1000s10  the same, but each watcher has its own key
   kube              Kubernetes-style requests on 10000 pods, with 12 watches; kube2000 has 2000 pods
+  pods              only the pod requests of kube and one watch, on one connection to the leader
   idle              sends no requests, and is written without @";
 
 /// Generate load for etcd and measure the server. Comparisons run two servers alternately.
@@ -217,7 +218,7 @@ pub(crate) struct TransportArgs {
     /// Measure only without TLS.
     #[arg(long)]
     plain: bool,
-    /// Measure only with mutual TLS.
+    /// Measure only with mutual TLS, on client and peer connections.
     #[arg(long)]
     tls: bool,
 }

@@ -147,16 +147,16 @@ fn run_mainstay_only(command: &str, extra_args: &[&str]) -> Output {
     let directory = TestDirectory::new("bench-alone");
     let mainstay_path = mainstay_binary("etcd").display().to_string();
     let dir = directory.path().display().to_string();
-    let base_args = [command, "--ours", &mainstay_path, "--dir", &dir, "--alone", "--plain"];
+    let base_args = [command, "--ours", &mainstay_path, "--dir", &dir, "--alone", "--tls"];
     let duration_args = ["--rounds", "1", "--seconds", "0.4", "--warm-up", "0"];
     run_bench(&[&base_args[..], &duration_args, extra_args].concat())
 }
 
 #[test]
-fn cluster_benchmark_runs_kube_workload_and_reports_thread_costs() {
+fn cluster_benchmark_runs_kube_workloads_and_reports_thread_costs() {
     // A long election timeout prevents leader changes, which would make requests fail.
     let flags = "--election-timeout=5000";
-    let extra_args = ["--rows", "idle,kube100@300/s", "--threads", "--ours-flags", flags];
+    let extra_args = ["--rows", "idle,kube100@300/s,pods@4", "--threads", "--ours-flags", flags];
     let lines = stdout_lines(&run_mainstay_only("cluster", &extra_args));
 
     let output_contains =

@@ -35,6 +35,8 @@ pub(crate) enum LoadKind {
     Watch(WatchFanout),
     /// The Kubernetes workload with this many pods; see [`crate::measure::kube`].
     Kube(u64),
+    /// The pod traffic of one API server, whose requests and watch share a connection.
+    Pods,
     /// No requests. Costs are reported per second instead of per operation.
     Idle,
 }
@@ -60,6 +62,7 @@ impl LoadKind {
             "count" => LoadKind::Count,
             "txn" => LoadKind::Txn,
             "keepalive" => LoadKind::KeepAlive,
+            "pods" => LoadKind::Pods,
             "kube" => LoadKind::Kube(DEFAULT_POD_COUNT),
             _ if name.starts_with("kube") => {
                 let pod_count = name.strip_prefix("kube")?.parse().ok();
@@ -90,6 +93,7 @@ impl fmt::Display for LoadKind {
             LoadKind::KeepAlive => f.write_str("keepalive"),
             LoadKind::Kube(DEFAULT_POD_COUNT) => f.write_str("kube"),
             LoadKind::Kube(pod_count) => write!(f, "kube{pod_count}"),
+            LoadKind::Pods => f.write_str("pods"),
             LoadKind::Idle => f.write_str("idle"),
             LoadKind::Watch(fanout) => {
                 let name = if fanout.has_key_per_watcher { "watchkeys" } else { "watch" };
@@ -176,7 +180,7 @@ impl RequestGenerator for LoadClient {
             LoadKind::Count => self.count_keys().await,
             LoadKind::Txn => self.update_next_key().await,
             LoadKind::KeepAlive => self.renew_lease().await,
-            LoadKind::Watch(_) | LoadKind::Kube(_) | LoadKind::Idle => {
+            LoadKind::Watch(_) | LoadKind::Kube(_) | LoadKind::Pods | LoadKind::Idle => {
                 Err(GrpcError::Malformed(format!("{} is not a single-request workload", self.kind)))
             }
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::measure::disk_usage::{DiskCounter, DiskUsage};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
 use crate::measure::kube::{KubeClient, KubeObjects, KubeWatches};
-use crate::measure::loads::{KeySpace, LoadClient, LoadKind, RequestGenerator};
+use crate::measure::loads::{DEFAULT_POD_COUNT, KeySpace, LoadClient, LoadKind, RequestGenerator};
 use crate::measure::process::{self, MB, ProcessStats};
 use crate::measure::request_schedule::RequestSchedule;
 use crate::measure::stalls::{MachineStalls, StallMonitor};
@@ -240,6 +240,15 @@ impl LoadTarget {
     pub(crate) fn endpoint(&self, connection_index: usize) -> &Endpoint {
         &self.endpoints[connection_index % self.endpoints.len()]
     }
+
+    /// Opens the connections that the clients of `workload` share.
+    async fn connect(&self, workload: Workload) -> Result<Vec<Connection>, GrpcError> {
+        let mut connections = Vec::new();
+        for index in 0..workload.connection_count() {
+            connections.push(Connection::open(self.endpoint(index)).await?);
+        }
+        Ok(connections)
+    }
 }
 
 /// Runs `plan` against `target`.
@@ -251,6 +260,7 @@ pub(crate) async fn run_workload(
         LoadKind::Watch(fanout) => watch_fanout::run_watch_load(target, plan, fanout).await,
         LoadKind::PagePinned(_) => run_with_background_puts(target, plan).await,
         LoadKind::Kube(pod_count) => run_kube(target, plan, pod_count).await,
+        LoadKind::Pods => run_kube(target, plan, DEFAULT_POD_COUNT).await,
         LoadKind::Idle => Ok(run_idle(target, plan).await),
         _ => run_simple_load(target, plan).await,
     }
@@ -281,14 +291,24 @@ async fn run_kube(
 ) -> Result<WorkloadResult, GrpcError> {
     let leader_index =
         target.pids.iter().position(|pid| Some(*pid) == target.leader_pid).unwrap_or(0);
-    let objects = Arc::new(KubeObjects::populate(target.endpoint(leader_index), pod_count).await?);
-    let watches = KubeWatches::open(&target.endpoints, &objects).await?;
+    let leader = target.endpoint(leader_index);
+    let objects = Arc::new(KubeObjects::populate(leader, pod_count).await?);
+
+    let kind = plan.workload.kind;
+    let (watches, connections) = if kind == LoadKind::Pods {
+        let connection = Connection::open(leader).await?;
+        let watches = KubeWatches::open_for_pods(&connection, &objects).await?;
+        (watches, vec![connection])
+    } else {
+        let watches = KubeWatches::open(&target.endpoints, &objects).await?;
+        (watches, target.connect(plan.workload).await?)
+    };
 
     let window = MeasurementWindow::new(plan.warm_up.max(objects.settle_time()), plan.duration);
     let new_client = |connection, client_index, client_count| {
-        KubeClient::new(connection, Arc::clone(&objects), client_index, client_count)
+        KubeClient::new(connection, kind, Arc::clone(&objects), client_index, client_count)
     };
-    let load = RunningLoad::start_with(target, plan, &window, new_client).await?;
+    let load = RunningLoad::start_with(&connections, plan, &window, new_client)?;
     let counters = window.sample_counters(target).await;
     load.wait().await;
 
@@ -360,21 +380,17 @@ impl RunningLoad {
                 client_count,
             )
         };
-        RunningLoad::start_with(target, plan, window, new_client).await
+        let connections = target.connect(plan.workload).await?;
+        RunningLoad::start_with(&connections, plan, window, new_client)
     }
 
-    /// Like [`Self::start`], but creates each client with `new_client(connection, index, count)`.
-    async fn start_with<C: RequestGenerator>(
-        target: &LoadTarget,
+    /// Starts all clients, and creates each with `new_client(connection, index, count)`.
+    fn start_with<C: RequestGenerator>(
+        connections: &[Connection],
         plan: &WorkloadPlan,
         window: &MeasurementWindow,
         new_client: impl Fn(Connection, u64, u64) -> C,
     ) -> Result<RunningLoad, GrpcError> {
-        let mut connections = Vec::new();
-        for index in 0..plan.workload.connection_count() {
-            connections.push(Connection::open(target.endpoint(index)).await?);
-        }
-
         let schedule = match plan.workload.pacing {
             Pacing::OpenLoop(rate) => Some(RequestSchedule::start(rate, window.end)?),
             Pacing::ClosedLoop(_) => None,

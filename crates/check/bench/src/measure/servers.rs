@@ -19,19 +19,24 @@ use crate::measure::conditions::{self, MemberSandbox, network};
 use crate::measure::grpc_client::{Connection, Endpoint, encode_message};
 use crate::measure::runner::LoadTarget;
 
-/// A CA, and a single leaf certificate that both servers and clients use.
+/// A CA, one certificate for both ends of client connections, and one for peer connections.
 pub(crate) struct Certificates {
     directory: PathBuf,
     client_config: Arc<ClientConfig>,
 }
 
 impl Certificates {
-    /// Generates the certificates and writes them to `directory`.
-    pub(crate) fn generate(directory: &Path) -> anyhow::Result<Certificates> {
+    /// Generates the certificates for members on loopback, and writes them to `directory`.
+    pub(crate) fn generate(
+        directory: &Path,
+        conditions: Conditions,
+    ) -> anyhow::Result<Certificates> {
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         let ca = TestCa::named("bench-ca");
         let ca_path = replace_file(directory, "ca.crt", ca.pem());
         let (cert_path, key_path) = ca.issue_cert().write_files(directory, "leaf");
+        let peer_ip = ServerHost::Loopback.peer_ip(conditions);
+        ca.issue_named_cert("peer", &peer_ip).write_files(directory, "peer");
 
         let client_config = load_client_config(&ca_path, &cert_path, &key_path)?;
         Ok(Certificates { directory: directory.to_owned(), client_config })
@@ -44,6 +49,10 @@ impl Certificates {
             format!("--key-file={}", file_path("leaf.key")),
             format!("--trusted-ca-file={}", file_path("ca.crt")),
             "--client-cert-auth=true".into(),
+            format!("--peer-cert-file={}", file_path("peer.crt")),
+            format!("--peer-key-file={}", file_path("peer.key")),
+            format!("--peer-trusted-ca-file={}", file_path("ca.crt")),
+            "--peer-client-cert-auth=true".into(),
         ]
     }
 }
@@ -160,10 +169,14 @@ impl ServerHost<'_> {
 
     /// Returns the address at which other members reach a peer listener on this host.
     pub(crate) fn peer_address(&self, conditions: Conditions, port: u16) -> String {
+        format!("{}:{port}", self.peer_ip(conditions))
+    }
+
+    fn peer_ip(&self, conditions: Conditions) -> String {
         if matches!(self, ServerHost::Loopback) && conditions.limits().is_some() {
-            return format!("{}:{port}", network::DELAYED_ADDRESS);
+            return network::DELAYED_ADDRESS.to_owned();
         }
-        format!("{}:{port}", self.address())
+        self.address()
     }
 
     fn command(&self, binary: &Path) -> Command {
@@ -180,9 +193,16 @@ impl ServerSpec<'_> {
         self.data_dir.with_extension("log")
     }
 
+    /// Returns the scheme of the client and peer URLs.
+    fn scheme(&self) -> &'static str {
+        if self.certificates.is_some() { "https" } else { "http" }
+    }
+
     fn initial_cluster(&self) -> String {
+        let scheme = self.scheme();
         let local_member = (self.name.to_owned(), self.peer_address());
-        let format_member = |(name, address): &(String, String)| format!("{name}=http://{address}");
+        let format_member =
+            |(name, address): &(String, String)| format!("{name}={scheme}://{address}");
         let members: Vec<String> =
             std::iter::once(&local_member).chain(&self.peers).map(format_member).collect();
         members.join(",")
@@ -228,10 +248,10 @@ impl ServerProcess {
             }
         }
 
-        let scheme = if spec.certificates.is_some() { "https" } else { "http" };
+        let scheme = spec.scheme();
         let address = format!("{}:{}", spec.host.address(), spec.ports.client);
         let client_url = format!("{scheme}://{address}");
-        let peer_url = format!("http://{}", spec.peer_address());
+        let peer_url = format!("{scheme}://{}", spec.peer_address());
 
         let mut command = sandbox.wrap(command);
         command

@@ -92,6 +92,9 @@ impl Workload {
         if let LoadKind::Watch(fanout) = self.kind {
             return fanout.connection_count() + 1;
         }
+        if self.kind == LoadKind::Pods {
+            return 1;
+        }
 
         match self.pacing {
             Pacing::OpenLoop(_) => 9,
@@ -110,7 +113,7 @@ impl Workload {
 
     /// Returns whether the server must be filled with `--keys` keys before this workload runs.
     pub(crate) fn needs_prefilled_keys(self) -> bool {
-        !matches!(self.kind, LoadKind::Kube(_) | LoadKind::Idle)
+        !matches!(self.kind, LoadKind::Kube(_) | LoadKind::Pods | LoadKind::Idle)
     }
 
     /// Returns the targets for CPU time and p99 latency. Paginated and count-only reads have none

@@ -102,7 +102,7 @@ impl ComparisonConfig {
         if !use_tls {
             return Ok(None);
         }
-        Certificates::generate(&self.directory.join("certificates")).map(Some)
+        Certificates::generate(&self.directory.join("certificates"), self.conditions).map(Some)
     }
 }
 

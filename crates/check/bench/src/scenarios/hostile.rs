@@ -85,7 +85,8 @@ pub(crate) async fn run_benchmark(
     // Give the healthy client real-time priority. Servers and attackers do not inherit it.
     set_scheduling_policy(&["--fifo", "--reset-on-fork"], 1)
         .map_err(|error| anyhow!("{error}: this needs root"))?;
-    let certificates = Certificates::generate(&config.directory.join("certificates"))?;
+    let certificates =
+        Certificates::generate(&config.directory.join("certificates"), config.conditions)?;
 
     let mut figures = Figures::default();
     let mut table = vec![

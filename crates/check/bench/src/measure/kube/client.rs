@@ -11,7 +11,7 @@ use pb::request_op::Request::{RequestDeleteRange, RequestPut};
 use super::objects::{KubeObjects, KubeResource};
 use crate::measure::grpc_client::{Connection, GrpcError, encode_message};
 use crate::measure::loads::{
-    RANGE_PATH, RequestGenerator, TXN_PATH, mod_revision_after_txn, txn_if_unchanged,
+    LoadKind, RANGE_PATH, RequestGenerator, TXN_PATH, mod_revision_after_txn, txn_if_unchanged,
 };
 use crate::measure::rng::LoadRng;
 
@@ -31,6 +31,18 @@ enum KubeAction {
     CreateOrDeletePod,
 }
 
+impl KubeAction {
+    fn resource(self) -> KubeResource {
+        match self {
+            KubeAction::Update(resource) => resource,
+            KubeAction::CreateEvent => KubeResource::Events,
+            KubeAction::GetPod | KubeAction::ListPods | KubeAction::CreateOrDeletePod => {
+                KubeResource::Pods
+            }
+        }
+    }
+}
+
 /// Returns the action for a request. Any 100 consecutive requests contain each action in its exact
 /// proportion, because a random number of expensive list requests would dominate the noise.
 fn action_for_request(request_number: u64) -> KubeAction {
@@ -48,6 +60,8 @@ fn action_for_request(request_number: u64) -> KubeAction {
 /// A client that sends the same kinds of requests as kube-apiserver.
 pub(crate) struct KubeClient {
     connection: Connection,
+    /// The sequence of actions that all clients together repeat.
+    actions: Vec<KubeAction>,
     objects: Arc<KubeObjects>,
     rng: LoadRng,
     client_index: u64,
@@ -61,7 +75,7 @@ pub(crate) struct KubeClient {
 impl RequestGenerator for KubeClient {
     async fn send_request(&mut self) -> Result<(), GrpcError> {
         let request_number = self.objects.requests.fetch_add(1, Ordering::Relaxed);
-        match action_for_request(request_number) {
+        match self.actions[request_number as usize % self.actions.len()] {
             KubeAction::Update(resource) => self.update_object(resource).await,
             KubeAction::GetPod => self.read_pods(Bytes::new(), 0).await,
             KubeAction::ListPods => {
@@ -82,13 +96,20 @@ impl KubeClient {
     /// Creates one of `client_count` clients. `client_index` seeds its random numbers.
     pub(crate) fn new(
         connection: Connection,
+        kind: LoadKind,
         objects: Arc<KubeObjects>,
         client_index: u64,
         client_count: u64,
     ) -> Self {
+        let mut actions: Vec<_> = (0..100).map(action_for_request).collect();
+        if kind == LoadKind::Pods {
+            actions.retain(|action| action.resource() == KubeResource::Pods);
+        }
+
         let rng = LoadRng::new(client_index + 1);
         KubeClient {
             connection,
+            actions,
             objects,
             rng,
             client_index,

@@ -40,13 +40,33 @@ impl KubeWatches {
 
             let connection = Connection::open(endpoint).await?;
             for resource in KubeResource::ALL {
-                let call = create_watch(&connection, resource, objects.revision + 1).await?;
-                let (sender, receiver) = watch::channel(Ok(0));
-                watches.readers.spawn(read_events(call, objects.revision, sender));
-                watches.progress.push((resource, receiver));
+                watches.add(&connection, resource, objects).await?;
             }
         }
         Ok(watches)
+    }
+
+    /// Opens a single watch of the pods.
+    pub(crate) async fn open_for_pods(
+        connection: &Connection,
+        objects: &KubeObjects,
+    ) -> Result<Self, GrpcError> {
+        let mut watches = KubeWatches::default();
+        watches.add(connection, KubeResource::Pods, objects).await?;
+        Ok(watches)
+    }
+
+    async fn add(
+        &mut self,
+        connection: &Connection,
+        resource: KubeResource,
+        objects: &KubeObjects,
+    ) -> Result<(), GrpcError> {
+        let call = create_watch(connection, resource, objects.revision + 1).await?;
+        let (sender, receiver) = watch::channel(Ok(0));
+        self.readers.spawn(read_events(call, objects.revision, sender));
+        self.progress.push((resource, receiver));
+        Ok(())
     }
 
     /// Waits until every watch has received exactly one event per acknowledged change. Returns the
