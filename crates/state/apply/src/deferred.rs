@@ -46,11 +46,10 @@ impl DeferredReads {
         DeferredReads { reads, view }
     }
 
-    /// Returns how many keys [`ResponseEncoder::new`] may examine, or `None` if the reads may need
-    /// many values that are not part of the response.
+    /// Returns how many keys [`ResponseEncoder::new`] may examine, or `None` if selecting keys
+    /// requires their values.
     pub fn examined_keys_max(&self) -> Option<usize> {
-        let index = self.view.key_index();
-        self.reads.iter().map(|read| read.query.examined_keys_max(index, read.key_count)).sum()
+        self.reads.iter().map(|read| read.query.examined_keys_max(read.key_count)).sum()
     }
 
     /// Returns the memory that [`ResponseEncoder::new`] allocates for these reads.

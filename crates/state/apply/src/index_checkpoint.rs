@@ -8,7 +8,7 @@
 //! file:   header block | blocks of the index | blocks of attached keys | end block
 //! block:  length of the body u32 | crc32c of all bodies so far u32 | body
 //! body:   kind u8 | content
-//! header: magic "msindex2" | lineage u64 | applied index u64 | revision i64
+//! header: magic "msindex3" | lineage u64 | applied index u64 | revision i64
 //!         | compacted revision i64 | crc32c of the first row of the revision u32
 //! attached key: lease i64 | length u32 | key
 //! ```
@@ -30,7 +30,7 @@ use mainstay_types::{Index, LeaseId, Revision};
 use crate::load::{LoadProgress, StateLoadError};
 use crate::state_machine::{StateMachine, StateMachineOptions};
 
-const MAGIC: &[u8; 8] = b"msindex2";
+const MAGIC: &[u8; 8] = b"msindex3";
 /// The target size of a block. A block may exceed it by one key.
 const BLOCK_BYTES: usize = 1 << 20;
 /// The size of the length and checksum fields that precede each block body.
@@ -48,9 +48,12 @@ pub enum IndexCheckpointError {
     /// The file cannot be read.
     #[error("it cannot be read: {0}")]
     Disk(#[from] io::Error),
-    /// The block that ends at this byte offset is damaged or has an unknown format version.
+    /// The block that ends at this byte offset is damaged.
     #[error("it is damaged before offset {0}")]
     Damaged(u64),
+    /// The header is intact, but names an older or newer format.
+    #[error("it has the format of another Mainstay release")]
+    UnknownFormat,
     /// The database was replaced or modified outside of the checkpoint's [`Lineage`].
     #[error(
         "another etcd has written to the database, the database was replaced, or power was lost"
@@ -241,6 +244,9 @@ impl StateMachine {
     ) -> Result<StateMachine, IndexCheckpointError> {
         let mut reader = BlockReader::open(&*disk, checkpoint_path)?;
         let header = match reader.read_block()? {
+            (HEADER_BLOCK, content) if !content.starts_with(MAGIC) => {
+                return Err(IndexCheckpointError::UnknownFormat);
+            }
             (HEADER_BLOCK, content) => IndexCheckpointHeader::decode(content),
             _ => None,
         };
@@ -350,4 +356,43 @@ fn decode_attached_keys(mut block: &[u8], attached_keys: &mut Vec<(Bytes, LeaseI
         attached_keys.push((Bytes::copy_from_slice(block.split_off(..key_len)?), lease));
     }
     Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_env_sim::SimDisk;
+
+    use super::*;
+    use crate::quota::Quota;
+
+    #[test]
+    fn resume_rejects_checkpoint_in_previous_format() {
+        let mut body = vec![HEADER_BLOCK];
+        body.put_slice(b"msindex2");
+        // These bytes are valid in each field of the header.
+        body.put_bytes(1, 36);
+        let mut file = Vec::new();
+        file.put_u32_le(body.len() as u32);
+        file.put_u32_le(crc32c::crc32c(&body));
+        file.put_slice(&body);
+        let disk = SimDisk::new(1);
+        disk.install("/index", &file);
+
+        let options = StateMachineOptions {
+            lease_ttl_min: 2,
+            learners_max: 1,
+            quota: Quota::from_flag(0),
+            persist_lease_checkpoints: false,
+            allow_auth: false,
+        };
+        let result = StateMachine::resume(
+            Arc::new(disk),
+            Path::new("/db"),
+            Path::new("/index"),
+            BackendOptions::default(),
+            options,
+            &mut drop,
+        );
+        assert!(matches!(result, Err(IndexCheckpointError::UnknownFormat)));
+    }
 }

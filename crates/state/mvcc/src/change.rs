@@ -9,18 +9,17 @@ use crate::sizes::{KeySizes, KeySummary};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct KeyChange {
     main: i64,
-    /// The sub revision, narrowed to 32 bits so that the whole struct fits into 32 bytes.
+    /// The sub revision, narrowed to 32 bits so that the whole struct fits into 40 bytes.
     sub: u32,
     /// Combined length of the key and the value.
     pub(crate) bytes: u32,
     /// Main revision of the put that created the key; 0 for a deletion.
     pub(crate) create_revision: i64,
-    /// The version in the upper 56 bits, and [`KeyChange::extra_bytes`] in the lowest byte.
-    version_and_extra_bytes: u64,
+    /// The lease of a put. For a deletion, the value has no meaning.
+    pub(crate) lease: LeaseId,
+    /// The version in the upper 63 bits, and [`KeyChange::has_irregular_row`] in the lowest bit.
+    version_and_flag: u64,
 }
-
-/// Value of [`KeyChange::extra_bytes`] for a row whose length cannot be derived from the change.
-const UNKNOWN_EXTRA_BYTES: u8 = u8::MAX;
 
 /// Returns the encoded length of an integer field of a `KeyValue`, including its tag.
 fn int_field_len(value: i64) -> usize {
@@ -34,7 +33,7 @@ fn bytes_field_len(data_len: usize) -> usize {
 
 impl KeyChange {
     /// Creates a change. `revision.sub` must fit into 32 bits, which holds for every
-    /// transaction, and `version` must fit into 56 bits.
+    /// transaction, and `version` must not be negative.
     pub(crate) fn new(
         revision: Revision,
         create_revision: i64,
@@ -47,61 +46,57 @@ impl KeyChange {
             sub,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             create_revision,
-            version_and_extra_bytes: (version as u64) << 8,
+            lease: LeaseId::NONE,
+            version_and_flag: (version as u64) << 1,
         }
     }
 
     /// Returns the number of puts since the key was created, or 0 for a deletion.
     pub(crate) fn version(&self) -> i64 {
-        (self.version_and_extra_bytes >> 8) as i64
+        (self.version_and_flag >> 1) as i64
     }
 
-    /// Returns the length of the row's lease field, or [`UNKNOWN_EXTRA_BYTES`].
-    pub(crate) fn extra_bytes(&self) -> u8 {
-        self.version_and_extra_bytes as u8
+    /// Returns whether the length of the row cannot be derived from the change, for example because
+    /// the row has an unknown field.
+    pub(crate) fn has_irregular_row(&self) -> bool {
+        self.version_and_flag & 1 != 0
     }
 
-    pub(crate) fn with_extra_bytes(self, extra_bytes: u8) -> KeyChange {
-        KeyChange {
-            version_and_extra_bytes: self.version_and_extra_bytes & !0xff | u64::from(extra_bytes),
-            ..self
-        }
+    pub(crate) fn with_irregular_row(self, is_irregular: bool) -> KeyChange {
+        let version_and_flag = (self.version_and_flag & !1) | u64::from(is_irregular);
+        KeyChange { version_and_flag, ..self }
+    }
+
+    pub(crate) fn has_lease(&self) -> bool {
+        self.lease != LeaseId::NONE
     }
 
     pub(crate) fn with_lease(self, lease: LeaseId) -> KeyChange {
-        self.with_extra_bytes(int_field_len(lease.0) as u8)
+        KeyChange { lease, ..self }
     }
 
-    /// Checks the derived length against that of a row from the database. If they differ, the
-    /// length becomes unknown.
+    /// Marks the row as irregular if its length in the database differs from the derived length.
     pub(crate) fn with_row_len(self, key: &[u8], row_len: usize) -> KeyChange {
-        if self.row_len(key) == Some(row_len) {
-            self
-        } else {
-            self.with_extra_bytes(UNKNOWN_EXTRA_BYTES)
-        }
-    }
-
-    /// Returns whether the row has to be read to learn the put's lease.
-    pub(crate) fn may_have_lease(&self) -> bool {
-        self.extra_bytes() != 0
+        self.with_irregular_row(self.row_len(key) != Some(row_len))
     }
 
     /// Returns the encoded length of a put's row, or `None` if the index cannot derive it. That
     /// never happens for a row written by etcd.
     pub(crate) fn row_len(&self, key: &[u8]) -> Option<usize> {
+        if self.has_irregular_row() {
+            return None;
+        }
         let value_len = (self.bytes as usize).saturating_sub(key.len());
-        Some(self.row_len_without_value(key)? + bytes_field_len(value_len))
+        Some(self.row_len_without_value(key) + bytes_field_len(value_len))
     }
 
-    /// Like [`KeyChange::row_len`], for a keys-only response.
-    pub(crate) fn row_len_without_value(&self, key: &[u8]) -> Option<usize> {
-        let len = bytes_field_len(key.len())
+    /// Returns the encoded length of a put's `KeyValue` in a keys-only response.
+    pub(crate) fn row_len_without_value(&self, key: &[u8]) -> usize {
+        bytes_field_len(key.len())
             + int_field_len(self.create_revision)
             + int_field_len(self.main)
             + int_field_len(self.version())
-            + usize::from(self.extra_bytes());
-        (self.extra_bytes() != UNKNOWN_EXTRA_BYTES).then_some(len)
+            + int_field_len(self.lease.0)
     }
 
     pub(crate) fn revision(&self) -> Revision {

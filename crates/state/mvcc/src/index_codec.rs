@@ -1,16 +1,17 @@
 //! Serialization of the key index for the index checkpoint (docs/design/index-checkpoint.md).
 //!
 //! There is one record for each change, ordered by key and then by revision. Numbers are varints.
+//! A change to this format needs a new magic in the header of the checkpoint.
 //!
 //! ```text
 //! record: length of prefix shared with previous key | suffix length | key suffix | main | sub |
-//!         size | version | extra bytes | main minus create revision
+//!         size | version | 1 if the row is irregular | main minus create revision | lease
 //! ```
 
 use std::cmp::Ordering;
 
-use mainstay_types::Revision;
 use mainstay_types::limits::{KEY_VERSION_MAX, REVISION_MAX};
+use mainstay_types::{LeaseId, Revision};
 use prost::encoding::{decode_varint, encode_varint};
 
 use crate::change::KeyChange;
@@ -63,13 +64,15 @@ fn encode_change(change: KeyChange, out: &mut Vec<u8>) {
     let Revision { main, sub } = change.revision();
     let revisions_since_creation =
         if change.is_live() { main.wrapping_sub(change.create_revision) } else { 0 };
+    let lease = if change.is_live() { change.lease } else { LeaseId::NONE };
     for number in [
         main,
         sub,
         change.bytes.into(),
         change.version(),
-        change.extra_bytes().into(),
+        change.has_irregular_row().into(),
         revisions_since_creation,
+        lease.0,
     ] {
         encode_varint(number as u64, out);
     }
@@ -82,13 +85,15 @@ fn decode_change(bytes: &mut &[u8]) -> Option<KeyChange> {
     let revision = Revision::new(read_varint(REVISION_MAX)?, read_varint(u32::MAX.into())?);
     let size = read_varint(u32::MAX.into())?;
     let version = read_varint(KEY_VERSION_MAX)?;
-    let extra_bytes = read_varint(u8::MAX.into())?;
+    let has_irregular_row = read_varint(1)? == 1;
     let revisions_since_creation = decode_varint(bytes).ok()? as i64;
+    let lease = LeaseId(decode_varint(bytes).ok()? as i64);
     let create_revision =
         if version > 0 { revision.main.wrapping_sub(revisions_since_creation) } else { 0 };
     Some(
         KeyChange::new(revision, create_revision, version, size as usize)
-            .with_extra_bytes(extra_bytes as u8),
+            .with_lease(lease)
+            .with_irregular_row(has_irregular_row),
     )
 }
 

@@ -20,8 +20,12 @@ impl IndexItem {
     }
 
     /// Adds a newer change.
-    pub(crate) fn push(&mut self, change: KeyChange) {
+    pub(crate) fn push(&mut self, mut change: KeyChange) {
         assert!(change.revision() > self.newest.revision(), "revisions must increase");
+        if !change.is_live() {
+            // Older changes are stored as differences, so repeating the lease saves memory.
+            change.lease = self.newest.lease;
+        }
         self.older.push(self.newest, change);
         self.newest = change;
     }
@@ -257,12 +261,28 @@ mod tests {
             }
             KeyChange::new(revision, revision.main, 1, 300).with_lease(LeaseId(i64::MAX))
         };
+        // Leases that a member grants in turn have similar IDs.
+        let update_with_new_lease = |n: i64| put_change(n, 1, n).with_lease(LeaseId((1 << 62) + n));
 
-        for new_change in [update, lock_or_unlock] {
+        for new_change in [update, lock_or_unlock, update_with_new_lease] {
             let item = build_item((1..=CHANGE_COUNT).map(new_change));
             let memory_bytes = item.older.memory_bytes() as i64;
             assert!(memory_bytes <= 8 * CHANGE_COUNT, "{memory_bytes}");
         }
+    }
+
+    #[test]
+    fn old_change_stores_no_lease_id_if_lease_is_unchanged_or_absent() {
+        let memory_bytes = |old_lease: i64, new_lease: i64| {
+            let changes = [
+                put_change(2, 2, 1).with_lease(LeaseId(old_lease)),
+                put_change(3, 2, 2).with_lease(LeaseId(new_lease)),
+                delete_change(4),
+            ];
+            build_item(changes.into_iter()).older.memory_bytes()
+        };
+        assert_eq!(memory_bytes(i64::MAX, i64::MAX), memory_bytes(0, 0));
+        assert_eq!(memory_bytes(0, i64::MAX), memory_bytes(0, 0) + 1);
     }
 
     fn build_item(mut changes: impl Iterator<Item = KeyChange>) -> IndexItem {
@@ -277,17 +297,23 @@ mod tests {
     /// their transaction with others, so that transactions span chunks.
     fn arbitrary_history() -> impl Strategy<Value = Vec<KeyChange>> {
         let version = prop_oneof![0i64..3, 0i64..3, 0i64..1 << 55];
-        let fields = (prop::bool::weighted(0.2), any::<i64>(), version, any::<u32>(), any::<u8>());
+        let lease = prop_oneof![Just(0), Just(i64::MIN), any::<i64>()];
+        let starts_txn = prop::bool::weighted(0.2);
+        let fields = (starts_txn, any::<i64>(), version, any::<u32>(), lease, any::<bool>());
         prop::collection::vec(fields, 1..200).prop_map(|rows| {
             let mut revision = Revision::new(1, 0);
             let mut changes = Vec::new();
-            for (starts_txn, create_revision, version, bytes, extra_bytes) in rows {
+            let mut last_lease = LeaseId::NONE;
+            for (starts_txn, create_revision, version, bytes, lease, is_irregular) in rows {
                 revision.sub += 1;
                 if starts_txn {
                     revision = Revision::new(revision.main + 1, 0);
                 }
                 let change = KeyChange::new(revision, create_revision, version, bytes as usize);
-                changes.push(change.with_extra_bytes(extra_bytes));
+                if change.is_live() {
+                    last_lease = LeaseId(lease);
+                }
+                changes.push(change.with_lease(last_lease).with_irregular_row(is_irregular));
             }
             changes
         })

@@ -2,8 +2,8 @@
 //!
 //! The apply thread owns the [`MvccStore`]. Readers use a [`View`], an immutable snapshot of the
 //! key space at a revision, which is created in constant time. The in-memory [`KeyIndex`] holds
-//! only keys, revisions and sizes; the values stay in the backend. Start reading at [`MvccStore`]
-//! and [`WriteTxn`].
+//! only keys, revisions, leases and sizes; the values stay in the backend. Start reading at
+//! [`MvccStore`] and [`WriteTxn`].
 //!
 //! Each put or deletion is stored as one *row* of the database. A row is identified by the *main
 //! revision* of its transaction and its *sub revision*, the position within that transaction. The

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use mainstay_types::Revision;
+use mainstay_types::{LeaseId, Revision};
 use prost::encoding::{decode_varint, encode_varint};
 use rpds::RedBlackTreeMapSync;
 use triomphe::ThinArc;
@@ -218,10 +218,12 @@ fn encode_change(change: KeyChange, successor: KeyChange, data: &mut Vec<u8>) {
         main - successor.revision().main,
         sub - successor.revision().sub,
         i64::from(change.bytes) - i64::from(successor.bytes),
-        i64::from(change.extra_bytes()) - i64::from(successor.extra_bytes()),
+        i64::from(change.has_irregular_row()),
         version - expected_version(successor),
         // A damaged row can have any create revision.
         change.create_revision.wrapping_sub(expected_create_revision(main, version, successor)),
+        i64::from(change.has_lease()) - i64::from(successor.has_lease()),
+        change.lease.0.wrapping_sub(expected_lease(change.has_lease(), successor)),
     ];
 
     let mask_offset = data.len();
@@ -249,13 +251,15 @@ fn decode_change(data: &mut &[u8], successor: KeyChange) -> Option<KeyChange> {
     let main = successor.revision().main + read_difference(0);
     let sub = successor.revision().sub + read_difference(1);
     let bytes = i64::from(successor.bytes) + read_difference(2);
-    let extra_bytes = i64::from(successor.extra_bytes()) + read_difference(3);
+    let has_irregular_row = read_difference(3) != 0;
     let version = expected_version(successor) + read_difference(4);
     let create_revision =
         expected_create_revision(main, version, successor).wrapping_add(read_difference(5));
+    let has_lease = i64::from(successor.has_lease()) + read_difference(6) != 0;
+    let lease = expected_lease(has_lease, successor).wrapping_add(read_difference(7));
 
     let change = KeyChange::new(Revision::new(main, sub), create_revision, version, bytes as usize);
-    Some(change.with_extra_bytes(extra_bytes as u8))
+    Some(change.with_lease(LeaseId(lease)).with_irregular_row(has_irregular_row))
 }
 
 /// Returns the likely version of the change before `successor`. Keys that are deleted often, such
@@ -270,4 +274,8 @@ fn expected_create_revision(main: i64, version: i64, successor: KeyChange) -> i6
         _ if successor.is_live() => successor.create_revision,
         _ => main,
     }
+}
+
+fn expected_lease(has_lease: bool, successor: KeyChange) -> i64 {
+    if has_lease { successor.lease.0 } else { 0 }
 }

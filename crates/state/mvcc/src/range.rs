@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_backend::{KeyValueRef, encode_key_value};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
-use mainstay_types::limits::LARGE_RESPONSE_BYTES;
 use mainstay_types::{KeyRange, Revision};
 use pb::range_request::{SortOrder, SortTarget};
 use prost::encoding::encoded_len_varint;
@@ -16,10 +15,6 @@ use crate::index::{KeyIndex, WalkStep};
 
 /// Total size of the values that a sort by value holds in memory, unless two values are larger.
 const SORTED_VALUES_BYTES_MAX: usize = 4 << 20;
-/// Memory for the rows that a keys-only range reads together, unless one row is larger.
-const LEASE_ROWS_BYTES_MAX: usize = 256 << 10;
-/// The size of a database page, which even a small row keeps in memory.
-const PAGE_BYTES: usize = 4_096;
 
 /// Response to a range request, without its header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -141,12 +136,9 @@ impl RangeQuery {
     }
 
     /// Returns how many of the `key_count` keys in the range may have to be examined, or `None` if
-    /// the query may read many values that are not part of its response.
-    pub fn examined_keys_max(&self, index: &KeyIndex, key_count: usize) -> Option<usize> {
-        let may_read_many_leases = self.request.keys_only
-            && key_count > 1
-            && index.sizes(&self.key_range()).stored_bytes >= LARGE_RESPONSE_BYTES as u64;
-        if may_read_many_leases || self.request.sort_target() == SortTarget::Value {
+    /// selecting keys requires their values.
+    pub fn examined_keys_max(&self, key_count: usize) -> Option<usize> {
+        if self.request.sort_target() == SortTarget::Value {
             return None;
         }
         Some(if self.can_stop_at_limit() && !self.has_filters() {
@@ -285,15 +277,12 @@ impl RangeQuery {
         key: &[u8],
         put: KeyChange,
     ) -> Result<usize, MvccError> {
-        let keys_only = self.request.keys_only;
-        let derived_len = if keys_only { put.row_len_without_value(key) } else { put.row_len(key) };
-        let len = match derived_len {
-            Some(len) => len,
-            None if keys_only => {
-                let lease = decode_lease(put.revision(), &source.value(put.revision())?)?;
-                encode_without_value(key, put, lease).len()
-            }
-            None => source.value(put.revision())?.len(),
+        let len = if self.request.keys_only {
+            put.row_len_without_value(key)
+        } else if let Some(row_len) = put.row_len(key) {
+            row_len
+        } else {
+            source.value(put.revision())?.len()
         };
         Ok(1 + encoded_len_varint(len as u64) + len)
     }
@@ -400,10 +389,7 @@ impl RangeQuery {
         keys: &[SelectedKey],
     ) -> Result<Vec<Bytes>, MvccError> {
         if self.request.keys_only {
-            let leases = read_leases(source, keys)?;
-            let encode =
-                |(key, lease): (&SelectedKey, i64)| encode_without_value(&key.key, key.put, lease);
-            return Ok(keys.iter().zip(leases).map(encode).collect());
+            return Ok(keys.iter().map(|key| encode_without_value(&key.key, key.put)).collect());
         }
         if let [key] = keys {
             return Ok(vec![source.value(key.put.revision())?]);
@@ -413,44 +399,15 @@ impl RangeQuery {
     }
 }
 
-/// Returns the lease ID of each key, or 0. The index knows only whether a key has a lease, so this
-/// reads the rows of those that do.
-fn read_leases(source: &impl RangeSource, keys: &[SelectedKey]) -> Result<Vec<i64>, MvccError> {
-    let mut leased_puts: Vec<(usize, KeyChange)> = keys
-        .iter()
-        .map(|key| key.put)
-        .enumerate()
-        .filter(|(_, put)| put.may_have_lease())
-        .collect();
-    // Rows are stored in the order of their revisions.
-    leased_puts.sort_unstable_by_key(|(_, put)| put.revision());
-    let row_bytes_max =
-        leased_puts.iter().map(|(_, put)| put.bytes as usize).fold(PAGE_BYTES, usize::max);
-
-    let mut leases = vec![0; keys.len()];
-    for batch in leased_puts.chunks(LEASE_ROWS_BYTES_MAX.div_ceil(row_bytes_max)) {
-        let revisions: Vec<Revision> = batch.iter().map(|(_, put)| put.revision()).collect();
-        for ((position, put), row) in batch.iter().zip(source.values(&revisions)?) {
-            leases[*position] = decode_lease(put.revision(), &row)?;
-        }
-    }
-    Ok(leases)
-}
-
-fn decode_lease(revision: Revision, row: &[u8]) -> Result<i64, MvccError> {
-    let decode_error = MvccError::Row { revision, problem: "not a key-value" };
-    Ok(KeyValueRef::decode(row).ok_or(decode_error)?.lease)
-}
-
 /// Encodes a `KeyValue` of a keys-only response (semantics 2.8).
-fn encode_without_value(key: &[u8], put: KeyChange, lease: i64) -> Bytes {
+fn encode_without_value(key: &[u8], put: KeyChange) -> Bytes {
     encode_key_value(&KeyValueRef {
         key,
         create_revision: put.create_revision,
         mod_revision: put.revision().main,
         version: put.version(),
         value: b"",
-        lease,
+        lease: put.lease.0,
     })
 }
 

@@ -16,7 +16,7 @@ use crate::store::MvccStore;
 
 /// Memory for each deleted key until the deletion is committed, apart from two copies of the key:
 /// its change in the index, its row, and its element in a database page.
-const DELETED_KEY_BYTES: usize = 224;
+const DELETED_KEY_BYTES: usize = 232;
 
 impl crate::KeyIndex {
     /// Returns the memory in bytes that deleting `ranges` in one transaction takes until it is

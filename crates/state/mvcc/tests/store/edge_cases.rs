@@ -7,8 +7,10 @@ use mainstay_backend::{
     Bucket, KeyRow, KeyValueRef, bolt, encode_key_value, encode_revision, meta,
 };
 use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk};
-use mainstay_types::{KeyRange, Revision};
+use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb::KeyValue};
+use mainstay_types::{KeyRange, LeaseId, Revision};
 
+use crate::queries::all_keys_request;
 use crate::support::{
     DB_PATH, hash_rows, new_batch, new_disk, open_store, put, put_into_batch, try_load_store,
 };
@@ -273,5 +275,25 @@ fn store_loader_rejects_revisions_and_versions_near_overflow() {
 
         let Err(error) = try_load_store(&disk) else { panic!("the damaged database was loaded") };
         assert!(error.to_string().contains("highest possible revision"), "{error}");
+    }
+}
+
+#[test]
+fn keys_only_range_returns_lease_without_reading_rows() {
+    let (_backend, mut store) = open_store(&new_disk(1));
+    let leases = [7, 7, 0, i64::MAX];
+    for lease in leases {
+        let mut txn = store.write();
+        txn.put(b"key", b"value", LeaseId(lease));
+        // The row never reaches the backend, so reading it fails.
+        drop(txn.end());
+    }
+
+    for (revision, lease) in (2..).zip(leases) {
+        let request = pb::RangeRequest { revision, ..all_keys_request() };
+        store.view().range(&request).unwrap_err();
+
+        let reply = store.view().range(&pb::RangeRequest { keys_only: true, ..request }).unwrap();
+        assert_eq!(KeyValue::decode(reply.kvs[0].clone()).unwrap().lease, lease);
     }
 }

@@ -1,14 +1,15 @@
-//! Random transactions, compactions, commits, defragmentations and restarts. After each step,
-//! random queries must return the same results as the model.
+//! Random transactions, compactions, commits, defragmentations, index checkpoints and restarts.
+//! After each step, random queries must return the same results as the model.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 
 use bytes::Bytes;
 use mainstay_backend::{Backend, Batch};
 use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, SimRng};
-use mainstay_mvcc::{MvccError, MvccStore, View, WriteTxn};
-use mainstay_proto::{Message as _, mvccpb::KeyValue};
+use mainstay_mvcc::{IndexDecoder, LoadedStore, MvccError, MvccStore, StoreLoader, View, WriteTxn};
+use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb::KeyValue};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{KeyRange, LeaseId, Revision};
 
@@ -17,6 +18,32 @@ use crate::queries::{
     all_keys_request, assert_range_matches_model, random_key, random_range, random_request,
 };
 use crate::support::{new_batch, new_disk, try_load_store};
+
+/// An encoded index, and the state at which it was taken.
+struct Checkpoint {
+    blocks: Vec<Vec<u8>>,
+    revision: i64,
+    attached_keys: BTreeMap<Bytes, LeaseId>,
+}
+
+impl Checkpoint {
+    /// Loads a store from the checkpoint and the newer rows.
+    fn load(self, backend: &Backend) -> LoadedStore {
+        let compact_at = backend.meta().unwrap().finished_compaction;
+        let mut decoder = IndexDecoder::new(self.revision, compact_at);
+        for block in &self.blocks {
+            decoder.add_block(block).unwrap();
+        }
+
+        let mut loader = StoreLoader::resume(decoder.finish(), self.revision, self.attached_keys);
+        let next_revision = Revision::new(self.revision + 1, 0);
+        let mut rows = backend.snapshot().rows(next_revision, i64::MAX).unwrap();
+        while let Some(row) = rows.next().unwrap() {
+            loader.add_row(row.revision, row.tombstone, &row.value);
+        }
+        loader.finish(backend).unwrap()
+    }
+}
 
 /// A store and a model that receive the same random operations.
 struct StoreSimulation {
@@ -31,6 +58,10 @@ struct StoreSimulation {
     pinned_views: Vec<(View, Vec<Bytes>)>,
     /// Number of checks after a finished compaction.
     compaction_checks: u32,
+    /// The checkpoint for the next restart.
+    checkpoint: Option<Checkpoint>,
+    /// Number of restarts that used a checkpoint.
+    checkpoint_restarts: u32,
     /// The seed and step number, for failure messages.
     context: String,
 }
@@ -48,6 +79,8 @@ impl StoreSimulation {
             index: 0,
             pinned_views: Vec::new(),
             compaction_checks: 0,
+            checkpoint: None,
+            checkpoint_restarts: 0,
             context: String::new(),
         }
     }
@@ -67,6 +100,7 @@ impl StoreSimulation {
             }
             35 if self.rng.one_in(3) => self.backend.defragment().unwrap(),
             36 => self.restart(),
+            37 if !self.store.is_compacting() => self.take_checkpoint(),
             _ => {}
         }
 
@@ -131,6 +165,25 @@ impl StoreSimulation {
         }
     }
 
+    fn expected_attached_keys(&self) -> BTreeMap<Bytes, LeaseId> {
+        self.model
+            .live_keys()
+            .into_iter()
+            .filter(|(_, record)| record.kv.lease != 0)
+            .map(|(key, record)| (key, LeaseId(record.kv.lease)))
+            .collect()
+    }
+
+    fn take_checkpoint(&mut self) {
+        let mut blocks = Vec::new();
+        let Ok(()) = self.store.view().key_index().encode::<Infallible>(100, &mut |block| {
+            blocks.push(block.to_vec());
+            Ok(())
+        });
+        let attached_keys = self.expected_attached_keys();
+        self.checkpoint = Some(Checkpoint { blocks, revision: self.model.revision, attached_keys });
+    }
+
     fn restart(&mut self) {
         self.backend.commit().unwrap();
         self.pinned_views.clear();
@@ -142,20 +195,19 @@ impl StoreSimulation {
         self.backend = placeholder_backend;
         self.store = placeholder.store;
 
-        let (backend, loaded_store) = try_load_store(&self.disk).unwrap();
+        let (backend, mut loaded_store) = try_load_store(&self.disk).unwrap();
+        if let Some(checkpoint) = self.checkpoint.take()
+            && checkpoint.revision >= self.model.compact_revision
+        {
+            loaded_store = checkpoint.load(&backend);
+            self.checkpoint_restarts += 1;
+        }
         self.backend = backend;
         self.store = loaded_store.store;
 
         assert_eq!(self.store.revision(), self.model.revision, "{}", self.context);
         assert_eq!(self.store.compact_revision(), self.model.compact_revision, "{}", self.context);
-        let attached_keys: std::collections::BTreeMap<_, _> = self
-            .model
-            .live_keys()
-            .into_iter()
-            .filter(|(_, record)| record.kv.lease != 0)
-            .map(|(key, record)| (key, LeaseId(record.kv.lease)))
-            .collect();
-        assert_eq!(loaded_store.attached_keys, attached_keys, "{}", self.context);
+        assert_eq!(loaded_store.attached_keys, self.expected_attached_keys(), "{}", self.context);
         assert_eq!(
             self.backend.meta().unwrap().applied_index.0,
             self.index - 1,
@@ -176,6 +228,7 @@ impl StoreSimulation {
             let query = random_request(&mut self.rng, &self.model);
             assert_range_matches_model(&view, &self.model, &query, &self.context);
         }
+        self.check_keys_only(&view);
 
         if self.rng.one_in(15) {
             self.pinned_views.push((view.clone(), view.range(&all_keys_request()).unwrap().kvs));
@@ -210,6 +263,19 @@ impl StoreSimulation {
         }
     }
 
+    /// Lists all keys at a random revision. Their leases come from the index, not from the rows.
+    fn check_keys_only(&mut self, view: &View) {
+        let revision = self.random_readable_revision();
+        let query = pb::RangeRequest { revision, keys_only: true, ..all_keys_request() };
+        assert_range_matches_model(view, &self.model, &query, &self.context);
+    }
+
+    fn random_readable_revision(&mut self) -> i64 {
+        let oldest_revision = self.model.compact_revision.max(1);
+        let revision_count = self.model.revision - oldest_revision + 1;
+        oldest_revision + self.rng.below(revision_count as u64) as i64
+    }
+
     fn check_hashes(&mut self) {
         let rows = commit_and_read_rows(&self.backend);
         let StoreModel { revision, compact_revision, .. } = self.model;
@@ -233,10 +299,8 @@ impl StoreSimulation {
     /// Reads the events from a random revision on. The compacted revision itself is not compared,
     /// because only some of its events are kept.
     fn check_history(&mut self, view: &View) {
-        let StoreModel { revision, compact_revision, .. } = self.model;
-        let oldest_revision = compact_revision.max(1);
-        let start_revision =
-            oldest_revision + self.rng.below((revision - oldest_revision + 1) as u64) as i64;
+        let compact_revision = self.model.compact_revision;
+        let start_revision = self.random_readable_revision();
         let actual_events: Vec<_> = view
             .history(start_revision)
             .unwrap()
@@ -296,8 +360,13 @@ impl ModelTxn {
     fn put(&mut self, store_txn: &mut WriteTxn<'_>, rng: &mut SimRng, context: &str) {
         let key = random_key(rng);
         let value = Bytes::from(vec![rng.below(5) as u8; rng.below(30) as usize]);
-        let lease = if rng.one_in(4) { rng.below(3) as i64 - 1 } else { 0 };
         let prev_kv = self.live_keys.get(&key).cloned();
+        let lease = match rng.below(5) {
+            0 => prev_kv.as_ref().map_or(0, |kv| kv.lease),
+            1 => [i64::MIN, -1, 1, i64::MAX][rng.below(4) as usize],
+            2 => rng.next_u64() as i64,
+            _ => 0,
+        };
         assert_eq!(store_txn.get(&key).unwrap(), prev_kv, "{context}");
         store_txn.put(&key, &value, LeaseId(lease));
 
@@ -313,6 +382,7 @@ impl ModelTxn {
 #[test]
 fn store_matches_model_under_random_operations() {
     let mut compaction_checks = 0;
+    let mut checkpoint_restarts = 0;
     for seed in 0..gate_or_soak(15, 60) {
         let mut simulation = StoreSimulation::new(seed);
         for step in 0..300 {
@@ -320,7 +390,9 @@ fn store_matches_model_under_random_operations() {
             simulation.step();
         }
         compaction_checks += simulation.compaction_checks;
+        checkpoint_restarts += simulation.checkpoint_restarts;
     }
+    assert!(checkpoint_restarts > 15, "only {checkpoint_restarts} restarts from a checkpoint");
     assert!(
         compaction_checks > gate_or_soak(60, 300),
         "only {compaction_checks} checks of a finished compaction"
