@@ -11,7 +11,7 @@
 use mainstay_raft::{Message, MessageKind, RaftOutput};
 use mainstay_types::{Index, Term};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct AckFilter {
     last_ack: (Term, Index),
     /// The commit index at the time of the previous output.

@@ -7,7 +7,7 @@ use mainstay_types::{Index, MemberId, Term};
 
 /// An action for the runtime. Effects are started in order, without waiting for earlier ones to
 /// finish. Messages that must wait for a write are part of its [`Effect::Persist`].
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub enum Effect {
     /// Store the snapshot, entries and hard state in that order, send `then_send`, and then feed
     /// [`RaftInput::Persisted`](crate::RaftInput::Persisted). These writes must not be reordered.
@@ -95,7 +95,7 @@ pub enum Effect {
 }
 
 /// Why a proposal was refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RefuseReason {
     /// Too many entries are waiting to be applied.
     #[error("too many requests: applying lags behind")]

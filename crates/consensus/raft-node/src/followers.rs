@@ -18,7 +18,7 @@ pub(crate) fn add_health_report(messages: &mut [Message], applied: Index, is_dis
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 struct FollowerReport {
     /// The follower's applied index. Upstream members do not report it.
     applied: Option<Index>,
@@ -29,7 +29,7 @@ struct FollowerReport {
 }
 
 /// Measures how long the leader has lagged behind another voter in storing or applying entries.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 struct LeaderLag {
     /// The entry that the leader must persist, and apply if committed, to count as caught up.
     target_index: Index,
@@ -44,7 +44,7 @@ struct LeaderLag {
 }
 
 /// Tracks the followers' recent reports and the leader's own lag. All times are in ticks.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct FollowerMonitor {
     election_ticks: u64,
     now: u64,

@@ -30,7 +30,7 @@ pub struct RaftMemoryUsage {
 }
 
 /// The newest unconfirmed read. A response to it also confirms all earlier reads.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 struct PendingRead {
     ctx: u64,
     /// The tick at which the read index was last requested.
@@ -38,7 +38,7 @@ struct PendingRead {
 }
 
 /// A series of failed attempts to forward proposals to one peer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 struct ForwardFailures {
     peer: MemberId,
     first_tick: u64,
@@ -46,7 +46,7 @@ struct ForwardFailures {
 }
 
 /// A member's consensus state machine. See the [crate documentation](crate) for an example.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub struct RaftNode {
     raft: Raft,
     config: RaftNodeConfig,
@@ -63,6 +63,8 @@ pub struct RaftNode {
     pending_read: Option<PendingRead>,
     newest_read_ctx: u64,
     read_requests: ReadRequests,
+    /// Commit index at which this member was first seen to be the leader and only member.
+    only_member_since: Option<Index>,
     followers: FollowerMonitor,
     ack_filter: AckFilter,
     /// Proposals are queued until this tick. See [`RaftInput::Resumed`].
@@ -135,6 +137,7 @@ impl RaftNode {
             pending_read: None,
             newest_read_ctx: 0,
             read_requests: ReadRequests::default(),
+            only_member_since: None,
             snapshot_backoff: SnapshotBackoff::default(),
             last_reported_leader: None,
             pending_effects: Vec::new(),
@@ -229,6 +232,12 @@ impl RaftNode {
             self.submit_queued_proposals(lane);
         }
         self.retry_read_index();
+        if self.is_only_member() {
+            self.only_member_since.get_or_insert(self.raft.commit_index());
+        } else {
+            self.only_member_since = None;
+        }
+
         effects.append(&mut self.pending_effects);
         if !self.raft.has_output() {
             return;
@@ -682,6 +691,16 @@ impl RaftNode {
     /// receives entries, so no client can have seen more than this member has applied.
     pub fn is_only_member(&self) -> bool {
         self.is_lone_leader() && !self.raft.has_peers()
+    }
+
+    /// Returns whether the applied state is linearizable without a ReadIndex request. The caller
+    /// must publish the result after each flush, before it executes the effects.
+    ///
+    /// A cluster's only member must first apply everything committed earlier: the log replayed at
+    /// startup, and anything that a removed member may have applied. A learner rules this out,
+    /// because it may apply entries first, even its own promotion.
+    pub fn can_read_locally(&self) -> bool {
+        self.only_member_since.is_some_and(|index| self.applied >= index)
     }
 
     /// Returns the term of the entry at `index`, if it is in the in-memory log or just before it.

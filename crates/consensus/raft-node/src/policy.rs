@@ -9,7 +9,7 @@ use mainstay_types::{Index, MemberId, limits};
 const COMPACTION_INTERVAL_ENTRIES: u64 = 100;
 
 /// The configuration of a Raft node. A tick is one heartbeat interval.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub struct RaftNodeConfig {
     /// The configuration of the Raft algorithm itself.
     pub raft: RaftConfig,
@@ -70,7 +70,7 @@ impl RaftNodeConfig {
 }
 
 /// Decides when to take snapshots and when to compact the in-memory log.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct SnapshotPolicy {
     snapshot_count: u64,
     snapshot_bytes: u64,

@@ -49,7 +49,7 @@ impl Lane {
 }
 
 /// The proposals of one lane that Raft cannot accept yet.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct LaneQueues {
     /// This member's proposals, with their IDs.
     pub(crate) local: WaitQueue<(u64, Proposal)>,
@@ -66,7 +66,7 @@ impl LaneQueues {
 }
 
 /// The maintenance that a leader has appended but not applied yet.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct MaintenanceBacklog {
     /// The last index and the size of each batch, oldest first.
     batches: VecDeque<(Index, u64)>,
@@ -91,7 +91,7 @@ impl MaintenanceBacklog {
 }
 
 /// Content of a proposal.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) enum Proposal {
     Data(Bytes),
     Change(ConfChange),
@@ -105,7 +105,7 @@ impl Proposal {
 }
 
 /// Proposals received from a follower, or local proposals that failed to reach the leader.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct ForwardedProposals {
     pub(crate) message: Message,
     /// The earliest tick at which the proposals may be resent to the same leader.
@@ -118,7 +118,7 @@ impl ForwardedProposals {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 struct QueueSlot<T> {
     item: T,
     bytes: u64,
@@ -127,7 +127,7 @@ struct QueueSlot<T> {
 }
 
 /// A FIFO queue with a size limit in bytes. Items must be pushed in order of expiry.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct WaitQueue<T> {
     slots: VecDeque<QueueSlot<T>>,
     bytes: u64,

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 /// Maximum number of unconfirmed reads that are tracked individually.
 const TRACKED_READS_MAX: usize = 1_024;
 
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 struct UnconfirmedRead {
     ctx: u64,
     /// A response to this request, or to any later one, confirms the read.
@@ -17,7 +17,7 @@ struct UnconfirmedRead {
 }
 
 /// Maps request IDs to the reads for which the requests were sent.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct ReadRequests {
     last_request_id: u64,
     /// Ordered from oldest to newest.

@@ -11,7 +11,7 @@ use mainstay_types::MemberId;
 const DELAY_ELECTION_TIMEOUTS_MAX: u64 = 8;
 
 /// The backoff for a follower whose last snapshot transfer failed.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 struct BackoffState {
     /// Delay after the next failure, in election timeouts.
     next_delay: u64,
@@ -21,7 +21,7 @@ struct BackoffState {
 
 /// Delays snapshot retries by reporting failed transfers to Raft late. Raft sends a follower no new
 /// snapshot until it knows that the previous one has failed.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct SnapshotBackoff(BTreeMap<MemberId, BackoffState>);
 
 impl SnapshotBackoff {

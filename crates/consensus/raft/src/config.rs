@@ -4,7 +4,7 @@ use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
 
 /// The settings of one member. Ticks are the caller's unit of time.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub struct RaftConfig {
     /// The member's id; never [`MemberId::NONE`].
     pub id: MemberId,

@@ -5,7 +5,7 @@ use mainstay_types::{Index, MemberId, Term};
 use crate::MessageKind;
 
 /// The reason why a proposal was rejected. Nothing was appended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ProposeError {
     /// No leader is known; the caller may retry.
     #[error("no leader")]
@@ -22,7 +22,7 @@ pub enum ProposeError {
 }
 
 /// The reason why a peer's message was rejected. The log is unchanged.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum StepError {
     /// The kind is never sent between members.
     #[error("{0:?} is never sent between members")]

@@ -30,7 +30,7 @@ pub struct InitialRaftLog {
 }
 
 /// The index and term of an entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct EntryId {
     /// Declared first, so that the derived ordering ranks logs by how up to date they are (Raft
     /// paper, 5.4.1).
@@ -39,7 +39,7 @@ pub(crate) struct EntryId {
 }
 
 /// A write that storage has not confirmed.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 struct PendingWrite {
     write_id: WriteId,
     /// The last entry that is durable after this write.
@@ -50,7 +50,7 @@ struct PendingWrite {
 }
 
 /// The entries in memory, and the indexes that track their progress. See the module diagram.
-#[derive(Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct Log {
     /// Followers that need an entry up to this index get a snapshot instead.
     compacted: Index,

@@ -12,7 +12,7 @@ use crate::replica::Replica;
 use crate::{ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState};
 
 /// A member's place in the configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Standing {
     /// Votes only on the incoming side, as all voters do unless the configuration is joint.
     Incoming,
@@ -65,7 +65,7 @@ pub(crate) enum VoteOutcome {
     Pending,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 struct Member {
     standing: Standing,
     replica: Replica,
@@ -73,7 +73,7 @@ struct Member {
 
 /// The applied configuration, with a [`Replica`] for each member. All iterators yield the members
 /// in ascending order of their IDs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct Membership {
     members: BTreeMap<MemberId, Member>,
     /// Whether the leader leaves the joint configuration by itself. Never set unless joint.

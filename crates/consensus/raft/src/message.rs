@@ -7,7 +7,7 @@ use crate::log::EntryId;
 use crate::{Entry, Snapshot};
 
 /// The kinds of messages, with the numbers of raftpb.MessageType.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum MessageKind {
     /// Local: start an election.
     #[default]
@@ -137,7 +137,7 @@ impl MessageKind {
 }
 
 /// A message between members. The kind decides which fields are used; the others are zero.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Message {
     /// Determines how the other fields are interpreted.
     pub kind: MessageKind,

@@ -7,7 +7,7 @@ use mainstay_types::{Index, MemberId, Term};
 use crate::{HardState, Message, ReadState, Role, WriteId};
 
 /// The leader and role as this member sees them. This state is not persisted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SoftState {
     /// The leader, if one is known.
     pub leader: Option<MemberId>,
@@ -18,7 +18,7 @@ pub struct SoftState {
 }
 
 /// A request to read entries that a follower needs but that are no longer in memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LogRead {
     /// The follower that needs the entries.
     pub to: MemberId,
@@ -29,7 +29,7 @@ pub struct LogRead {
 }
 
 /// A term and vote that were passed to storage but are not durable yet.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct PendingVote {
     pub(crate) write_id: WriteId,
     pub(crate) term: Term,
@@ -37,7 +37,7 @@ pub(crate) struct PendingVote {
 }
 
 /// Pending output, and the last state that was reported.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct Outbox {
     pub(crate) messages: Vec<Message>,
     pub(crate) after_persist: Vec<Message>,

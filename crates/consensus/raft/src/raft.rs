@@ -1,5 +1,7 @@
 //! The state of a Raft member, its creation, and the changes of its role and configuration.
 
+use std::hash::{Hash, Hasher};
+
 use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
 
@@ -20,7 +22,7 @@ pub(crate) const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 1;
 const STORED_TERM_OR_INDEX_MAX: u64 = TERM_OR_INDEX_MAX + TERM_OR_INDEX_MAX / 2;
 
 /// One member of a Raft group. See the crate documentation for how to drive it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Raft {
     pub(crate) config: RaftConfig,
     pub(crate) rng: SplitMix64,
@@ -38,6 +40,38 @@ pub struct Raft {
     /// The member that was the leader when `proposals_to_forward` was last extended.
     pub(crate) forwarding_target: MemberId,
     pub(crate) outbox: Outbox,
+}
+
+/// Identifies a state in `mainstay-raft-model`. Randomness is omitted, as it only affects timeouts.
+impl Hash for Raft {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        let Raft {
+            config,
+            rng: _,
+            term,
+            vote,
+            log,
+            membership,
+            role_state,
+            timed_out_elections,
+            term_start,
+            proposals_to_forward,
+            forwarding_target,
+            outbox,
+        } = self;
+
+        config.hash(hasher);
+        term.hash(hasher);
+        vote.hash(hasher);
+        log.hash(hasher);
+        membership.hash(hasher);
+        role_state.hash(hasher);
+        timed_out_elections.hash(hasher);
+        term_start.hash(hasher);
+        proposals_to_forward.hash(hasher);
+        forwarding_target.hash(hasher);
+        outbox.hash(hasher);
+    }
 }
 
 impl Raft {

@@ -10,7 +10,7 @@ use mainstay_types::limits::READS_UNCONFIRMED_MAX;
 use mainstay_types::{Index, MemberId};
 
 /// A request for a read index (raft.md 10.1).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) enum Read {
     /// A call on the leader itself, which needs no encoded read context.
     Local { ctx: u64 },
@@ -19,14 +19,14 @@ pub(crate) enum Read {
 }
 
 /// A read, with the commit index at its start.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct PendingRead {
     pub(crate) read: Read,
     pub(crate) index: Index,
 }
 
 /// The waiting reads of one leadership, oldest first.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct ReadQueue {
     /// Reads that wait for the first commit of the term.
     deferred: Vec<Read>,

@@ -11,7 +11,7 @@ use crate::window::Window;
 use crate::{Entry, RaftConfig};
 
 /// How the leader brings a member's log up to date.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ProgressState {
     /// Searches for the last entry that both logs share, one append at a time.
     #[default]
@@ -33,7 +33,7 @@ impl fmt::Display for ProgressState {
 }
 
 /// The progress of the replication to one member, which may be the leader itself.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct Replica {
     mode: ProgressState,
     /// The last index that the member has confirmed.

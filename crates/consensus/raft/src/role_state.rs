@@ -4,6 +4,7 @@
 //! Starting a pre-vote is not a reset.
 
 use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
 
 use mainstay_types::{Index, MemberId};
 
@@ -24,6 +25,26 @@ pub(crate) struct RoleState {
     /// Ticks until a pre-vote that does not wait for the election timeout, because the leader is
     /// gone or an election failed. 0 if none is scheduled.
     pub(crate) early_campaign_countdown: u32,
+}
+
+/// Omits the random timeout, like the hash of [`crate::Raft`].
+impl Hash for RoleState {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        let RoleState {
+            role,
+            election_timeout: _,
+            election_timer,
+            vote_sync_ticks,
+            slow_vote_delay_ticks,
+            early_campaign_countdown,
+        } = self;
+
+        role.hash(hasher);
+        election_timer.hash(hasher);
+        vote_sync_ticks.hash(hasher);
+        slow_vote_delay_ticks.hash(hasher);
+        early_campaign_countdown.hash(hasher);
+    }
 }
 
 impl RoleState {
@@ -58,7 +79,7 @@ impl RoleState {
 }
 
 /// A member's role, with the state that exists only in that role.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) enum CurrentRole {
     Follower { leader: Option<MemberId> },
     Candidate(VoteTally),
@@ -66,14 +87,14 @@ pub(crate) enum CurrentRole {
 }
 
 /// The phases of a campaign (raft.md 5.2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum CampaignPhase {
     PreVote,
     Election,
 }
 
 /// The votes of one phase of a campaign (raft.md 5.3).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Hash)]
 pub(crate) struct VoteTally {
     pub(crate) phase: CampaignPhase,
     /// Whether each member's first response was a grant.
@@ -101,7 +122,7 @@ impl VoteTally {
 }
 
 /// The state of a leader, apart from the members' progress.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct LeaderState {
     /// The index that must be applied before another change is accepted (raft.md 9.3).
     pub(crate) pending_conf_change_index: Index,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstay_types::{Index, MemberId, Term};
 
 /// The type of an entry's data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum EntryKind {
     /// A request for the state machine, or the empty first entry of a new leader.
     #[default]
@@ -18,7 +18,7 @@ pub enum EntryKind {
 }
 
 /// One entry of the replicated log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,
@@ -55,7 +55,7 @@ fn varint_len(value: u64) -> u64 {
 }
 
 /// The state that a member must keep on disk (Raft paper, figure 2, "persistent state").
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// The newest known term.
     pub term: Term,
@@ -71,11 +71,23 @@ impl HardState {
     pub fn is_empty(&self) -> bool {
         *self == HardState::default()
     }
+
+    /// Returns the state that member `id` must store before it starts, if it may have lost promises
+    /// up to `last_term` (see [`crate::RaftConfig::lost_promises_until`]).
+    ///
+    /// Its term is later, so that leaders that may rely on those promises step down.
+    #[must_use]
+    pub fn after_lost_promises(self, id: MemberId, last_term: Term) -> HardState {
+        if self.term > last_term {
+            return self;
+        }
+        HardState { term: Term(last_term.0.saturating_add(1)), vote: id, commit: self.commit }
+    }
 }
 
 /// The voters and learners of a cluster, as stored in snapshots. Lists that this crate produces are
 /// sorted in ascending order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ConfState {
     /// The voters of the (incoming) configuration.
     pub voters: Vec<MemberId>,
@@ -107,7 +119,7 @@ impl ConfState {
 }
 
 /// The state of the state machine at an index. A snapshot replaces all entries up to that index.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Snapshot {
     /// Application data, opaque to Raft.
     pub data: Bytes,
@@ -120,7 +132,7 @@ pub struct Snapshot {
 }
 
 /// The kinds of changes to one member's role.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ConfChangeKind {
     /// Makes the node a voter.
     #[default]
@@ -134,7 +146,7 @@ pub enum ConfChangeKind {
 }
 
 /// A change of a single member: the form that etcd proposes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ConfChange {
     /// The proposer's request id.
     pub id: u64,
@@ -217,12 +229,12 @@ pub struct InitialVoter {
 
 /// The sequence number of a storage write. It increases with every [`crate::RaftOutput`] that
 /// contains a write. If a write is durable, so are all earlier ones.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 
 /// The result of [`crate::Raft::read_index`]: the read may be served once the state machine has
 /// applied `index`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReadState {
     /// The context that was passed to [`crate::Raft::read_index`].
     pub ctx: u64,
@@ -231,7 +243,7 @@ pub struct ReadState {
 }
 
 /// The role of a member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     #[default]

@@ -6,14 +6,14 @@ use mainstay_types::Index;
 
 use crate::RaftConfig;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Hash)]
 struct SentAppend {
     last_index: Index,
     payload_bytes: u64,
 }
 
 /// The appends that one follower has not acknowledged yet, oldest first.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct Window {
     appends: VecDeque<SentAppend>,
     total_bytes: u64,

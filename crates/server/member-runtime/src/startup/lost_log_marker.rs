@@ -108,9 +108,9 @@ pub(crate) fn apply_marker(
         return Ok(Term(0));
     }
 
-    if hard_state.term <= term {
-        *hard_state =
-            HardState { term: Term(term.0.saturating_add(1)), vote: owner.member, ..*hard_state };
+    let new_hard_state = hard_state.after_lost_promises(owner.member, term);
+    if new_hard_state != *hard_state {
+        *hard_state = new_hard_state;
         wal.save(Some(hard_state), &[], true)?;
     }
     tracing::warn!(

@@ -1,0 +1,345 @@
+//! A real Raft node, with a disk and an applier that execute its effects in place of the runtime.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use mainstay_raft::{
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, InitialRaftLog,
+    InitialVoter, Message, MessageKind, Role, WriteId,
+};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode, RaftNodeConfig};
+use mainstay_types::{Index, MemberId, Term};
+
+use crate::bug::Bug;
+use crate::properties::Milestone;
+use crate::scenario::{Event, Scenario};
+
+/// What the rest of the cluster can observe of a member's step.
+#[derive(Default)]
+pub(crate) struct Output {
+    pub(crate) messages: Vec<Message>,
+    /// The index that the read must wait for, if it was confirmed.
+    pub(crate) read_index: Option<Index>,
+    pub(crate) milestones: Vec<Milestone>,
+    pub(crate) has_halted: bool,
+}
+
+/// The state that survives a restart.
+#[derive(Clone, Default, Hash)]
+struct Disk {
+    hard_state: HardState,
+    entries: Vec<Entry>,
+    db_index: Index,
+    db_conf_state: ConfState,
+    /// The term in the `forgotten` marker, or 0.
+    lost_promises_until: Term,
+}
+
+#[derive(Clone, Hash)]
+struct PendingWrite {
+    entries: Vec<Entry>,
+    hard_state: Option<HardState>,
+    write_id: WriteId,
+    then_send: Vec<Message>,
+}
+
+#[derive(Clone, Hash)]
+pub(crate) struct Member {
+    pub(crate) id: MemberId,
+    pub(crate) node: RaftNode,
+    pub(crate) applied_index: Index,
+    /// Whether the member has lost its log and is waiting for its repair.
+    pub(crate) is_down: bool,
+    disk: Disk,
+    pending_writes: VecDeque<PendingWrite>,
+    unapplied_entries: VecDeque<Entry>,
+    has_reported_term: bool,
+    has_slow_disk: bool,
+    has_slow_applier: bool,
+    bug: Option<Bug>,
+}
+
+/// Returns the production settings, without the two that suppress elections.
+fn node_config(id: MemberId) -> RaftNodeConfig {
+    let mut config = RaftNodeConfig::new(id);
+    config.raft.pre_vote = false;
+    config.raft.check_quorum = false;
+    config
+}
+
+fn decode_change(entry: &Entry) -> Option<ConfChange> {
+    let is_change = entry.kind == EntryKind::ConfChange;
+    is_change.then(|| ConfChange::decode(&entry.data).expect("Raft has encoded the change"))
+}
+
+impl Member {
+    pub(crate) fn new(id: MemberId, scenario: &Scenario) -> Member {
+        let config = node_config(id);
+        let node = if id.0 <= scenario.voter_count {
+            let to_voter = |id| InitialVoter { id: MemberId(id), context: Bytes::new() };
+            RaftNode::bootstrap(config, (1..=scenario.voter_count).map(to_voter).collect())
+        } else {
+            RaftNode::new(
+                config,
+                HardState::default(),
+                ConfState::default(),
+                InitialRaftLog::default(),
+            )
+        };
+        let mut member = Member {
+            id,
+            node: node.expect("the initial state is consistent"),
+            applied_index: Index(0),
+            is_down: false,
+            disk: Disk::default(),
+            pending_writes: VecDeque::new(),
+            unapplied_entries: VecDeque::new(),
+            has_reported_term: false,
+            has_slow_disk: false,
+            has_slow_applier: false,
+            bug: scenario.bug,
+        };
+        member.finish_step(&mut Output::default());
+        member.commit_db();
+
+        member.has_slow_disk = scenario.slow_disks.contains(&id.0);
+        member.has_slow_applier = scenario.slow_appliers.contains(&id.0);
+        member
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.node.status().role == Role::Leader
+    }
+
+    pub(crate) fn durable_term(&self) -> Term {
+        self.disk.hard_state.term
+    }
+
+    pub(crate) fn can_sync(&self) -> bool {
+        !self.pending_writes.is_empty()
+    }
+
+    pub(crate) fn can_apply(&self) -> bool {
+        !self.unapplied_entries.is_empty()
+    }
+
+    pub(crate) fn can_handle(&self, event: Event) -> bool {
+        match event {
+            Event::Repair => self.is_down,
+            _ if self.is_down => false,
+            Event::Campaign => !self.is_leader(),
+            Event::Heartbeat | Event::Write | Event::Change(..) => self.is_leader(),
+            Event::Read => self.node.status().leader.is_some(),
+            Event::CommitDb | Event::Restart | Event::LoseLog => true,
+        }
+    }
+
+    pub(crate) fn handle(&mut self, event: Event, output: &mut Output) {
+        match event {
+            Event::Campaign => self.node.feed(RaftInput::Campaign),
+            Event::Heartbeat => self.node.feed(RaftInput::Tick),
+            Event::Write => self.node.feed(RaftInput::Propose { id: 0, data: Bytes::from("put") }),
+            Event::Change(kind, id) => {
+                let change = ConfChange { kind, node: MemberId(id), ..ConfChange::default() };
+                self.node.feed(RaftInput::ProposeConfChange { id: 0, change });
+            }
+            Event::Read => self.start_read(output),
+            Event::CommitDb => self.commit_db(),
+            Event::Restart | Event::Repair => self.restart(),
+            Event::LoseLog => self.lose_log(),
+        }
+    }
+
+    fn start_read(&mut self, output: &mut Output) {
+        if self.node.can_read_locally() {
+            output.milestones.push(Milestone::LocalRead);
+            output.read_index = Some(self.applied_index);
+        } else if let Some(index) = self.bug.and_then(|bug| bug.unconfirmed_read_index(&self.node))
+        {
+            output.read_index = Some(index);
+        } else {
+            if self.node.is_lone_leader() {
+                output.milestones.push(Milestone::LocalReadRefused);
+            }
+            self.node.feed(RaftInput::ReadIndex(1));
+        }
+    }
+
+    pub(crate) fn receive(&mut self, message: &Message, output: &mut Output) {
+        if self.ignores(message.from) {
+            output.milestones.push(Milestone::RemovedMemberIgnored);
+            return;
+        }
+        if let Some(response) =
+            self.bug.and_then(|bug| bug.unconfirmed_response(&self.node, message))
+        {
+            output.messages.push(response);
+            return;
+        }
+        if message.kind == MessageKind::ReadIndexResp && message.term < self.node.status().term {
+            output.milestones.push(Milestone::OutdatedResponse);
+        }
+
+        self.node.feed(RaftInput::Peer(message.clone()));
+        self.finish_step(output);
+        for reaction in &output.messages {
+            output.milestones.extend(self.classify_reaction(message, reaction));
+        }
+    }
+
+    /// Returns whether the transport rejects `sender` as removed. Earlier messages may still be
+    /// queued for Raft, so this is only relied on after a term report, whose read follows them.
+    fn ignores(&self, sender: MemberId) -> bool {
+        let applied_entries =
+            self.disk.entries.iter().filter(|entry| entry.index <= self.applied_index);
+        let mut changes = applied_entries.filter_map(decode_change);
+        self.has_reported_term
+            && changes
+                .any(|change| change.kind == ConfChangeKind::RemoveNode && change.node == sender)
+    }
+
+    fn classify_reaction(&self, request: &Message, reaction: &Message) -> Option<Milestone> {
+        let was_repaired = self.disk.lost_promises_until > Term(0);
+        match (request.kind, reaction.kind) {
+            (MessageKind::ReadIndex, MessageKind::ReadIndexResp) => Some(Milestone::ShortcutTaken),
+            (MessageKind::ReadIndex, MessageKind::Heartbeat) => Some(Milestone::ShortcutRefused),
+            (_, MessageKind::VoteResp) if reaction.reject => {
+                self.node.has_lost_promises().then_some(Milestone::VoteWithheld)
+            }
+            (_, MessageKind::VoteResp) if was_repaired => Some(Milestone::VoteAfterCatchUp),
+            _ => None,
+        }
+    }
+
+    /// Executes effects until only the work of a slow disk or applier remains.
+    pub(crate) fn finish_step(&mut self, output: &mut Output) {
+        while !self.is_down {
+            let mut effects = Vec::new();
+            self.node.flush(&mut effects);
+            for effect in effects {
+                self.execute_effect(effect, output);
+            }
+
+            if self.can_sync() && !self.has_slow_disk {
+                self.sync(output);
+            } else if self.can_apply() && !self.has_slow_applier {
+                self.apply();
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn execute_effect(&mut self, effect: Effect, output: &mut Output) {
+        match effect {
+            Effect::Persist { entries, hard_state, write_id, then_send, .. } => {
+                self.pending_writes.push_back(PendingWrite {
+                    entries,
+                    hard_state,
+                    write_id,
+                    then_send,
+                });
+            }
+            Effect::Send(messages) => output.messages.extend(messages),
+            Effect::Apply(entries) => {
+                if self.bug == Some(Bug::ChangeReportedEarly)
+                    && let Some(entry) = entries.last()
+                {
+                    self.node.feed(RaftInput::Applied(entry.index));
+                }
+                self.unapplied_entries.extend(entries);
+            }
+            Effect::ReadReady { index, .. } => {
+                output.milestones.push(Milestone::ConfirmedRead);
+                output.read_index = Some(index);
+            }
+            Effect::Ignored { error, .. } => output.has_halted |= error.is_fatal(),
+            Effect::ConfChangeFailed { .. } => output.has_halted = true,
+            Effect::Refuse { .. }
+            | Effect::LeaderChanged { .. }
+            | Effect::TransferringLeadership { .. } => {}
+            Effect::TakeSnapshot { .. } | Effect::SendSnapshot { .. } | Effect::ReadLog(_) => {
+                panic!("the logs are too short for {effect:?}")
+            }
+        }
+    }
+
+    /// Makes the oldest pending write durable.
+    pub(crate) fn sync(&mut self, output: &mut Output) {
+        let write = self.pending_writes.pop_front().expect("a write is pending");
+        if let Some(first_entry) = write.entries.first() {
+            self.disk.entries.retain(|entry| entry.index < first_entry.index);
+        }
+        self.disk.entries.extend(write.entries);
+        self.disk.hard_state = write.hard_state.unwrap_or(self.disk.hard_state);
+
+        output.messages.extend(write.then_send);
+        self.node.feed(RaftInput::Persisted(write.write_id));
+    }
+
+    /// Applies the next committed entry.
+    pub(crate) fn apply(&mut self) {
+        let entry = self.unapplied_entries.pop_front().expect("an entry is waiting");
+        if let Some(mut change) = decode_change(&entry) {
+            // The state machine refuses to remove the last voter.
+            let is_last_voter = self.node.conf_state().voters == [change.node];
+            if change.kind == ConfChangeKind::RemoveNode && is_last_voter {
+                change.node = MemberId::NONE;
+            }
+            self.node.feed(RaftInput::ConfChangeApplied { index: entry.index, change });
+        }
+        self.applied_index = entry.index;
+        self.node.feed(RaftInput::Applied(entry.index));
+    }
+
+    fn commit_db(&mut self) {
+        self.disk.db_index = self.applied_index;
+        self.disk.db_conf_state = self.node.conf_state();
+    }
+
+    fn restart(&mut self) {
+        let Disk { hard_state, entries, db_index, db_conf_state, lost_promises_until } =
+            self.disk.clone();
+        let mut config = node_config(self.id);
+        config.raft.applied = db_index;
+        config.raft.lost_promises_until = lost_promises_until;
+        let log = InitialRaftLog { entries, ..InitialRaftLog::default() };
+
+        self.node =
+            RaftNode::new(config, hard_state, db_conf_state, log).expect("the disk is consistent");
+        self.applied_index = db_index;
+        self.pending_writes.clear();
+        self.unapplied_entries.clear();
+        self.is_down = false;
+    }
+
+    fn lose_log(&mut self) {
+        let commit = self.disk.db_index;
+        self.disk.entries.retain(|entry| entry.index <= commit);
+        let term = self.disk.entries.last().map_or(Term(0), |entry| entry.term);
+        self.disk.hard_state = HardState { term, vote: MemberId::NONE, commit };
+
+        // Discard the volatile state too, so that it does not distinguish otherwise equal states.
+        self.restart();
+        self.is_down = true;
+    }
+
+    /// Does what the runtime does before it reports its term to a member that has lost its log.
+    pub(crate) fn prepare_term_report(&mut self) {
+        self.has_reported_term = true;
+        if self.bug != Some(Bug::ReportBeforeDbCommit) {
+            self.commit_db();
+        }
+    }
+
+    /// Stores the `forgotten` marker, and the hard state that startup derives from it.
+    pub(crate) fn write_marker(&mut self, reported_term: Term) {
+        let term = reported_term.max(self.durable_term());
+        if !matches!(self.bug, Some(Bug::PromisesForgotten | Bug::VoteBeforeCatchUp)) {
+            self.disk.lost_promises_until = term;
+        }
+        if !matches!(self.bug, Some(Bug::PromisesForgotten | Bug::TermNotRaised)) {
+            self.disk.hard_state = self.disk.hard_state.after_lost_promises(self.id, term);
+        }
+    }
+}
