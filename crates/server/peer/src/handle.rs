@@ -40,6 +40,9 @@ impl LocalRaft for MemberHandle {
         Box::pin(async move {
             handle.read_barrier().await?;
             let members = handle.membership().members().cloned().collect();
+            // The requester does not ask removed members, and relies on this member to ignore them.
+            // A restart must therefore not undo a removal, even briefly (docs/design/repair.md).
+            handle.commit_backend().await?;
             Ok(TermReport { term: handle.raft_status().term, members })
         })
     }

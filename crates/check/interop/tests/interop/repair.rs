@@ -10,7 +10,8 @@ use mainstay_interop::EtcdKind;
 use mainstay_interop::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_interop::load::Load;
 use mainstay_member_runtime::damage_marker::{RecordedDamage, marker_path, write_marker};
-use mainstay_testing::gate_or_soak;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::{gate_or_soak, until};
 use mainstay_types::{ClusterId, MemberId};
 
 const PAGE_BYTES: usize = 4096;
@@ -294,6 +295,30 @@ fn member_recovers_from_damage_in_middle_of_wal() {
     });
     let report = cluster.verify_load(&load).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{report:#?}");
+}
+
+/// A peer that restarted with an older database could vote for a removed member, which may also
+/// hold the lost vote. `mainstay-raft-model` shows how that loses a committed entry.
+#[test]
+fn peers_commit_their_databases_before_reporting_terms() {
+    const KEY: &[u8] = b"applied before the term report";
+
+    let cluster_spec = ClusterSpec::new("repair-terms", &[EtcdKind::Mainstay; 3]);
+    let mut cluster = cluster_spec.flag("--backend-batch-interval=1h").start();
+    cluster.wait_for_cluster_version();
+    cluster.stop(0);
+    damage_wal_tail(cluster.nodes[0].data_dir());
+    until("a write succeeds", || {
+        let request = pb::PutRequest { key: KEY.into(), ..pb::PutRequest::default() };
+        cluster.query(1, |client| async move { client.kv().put(request).await }).is_ok()
+    });
+
+    cluster.restart(0);
+
+    for peer in &cluster.nodes[1..] {
+        let db = fs::read(db_path(peer.data_dir())).expect("the file is readable");
+        assert!(db.windows(KEY.len()).any(|bytes| bytes == KEY), "{} lacks the key", peer.name);
+    }
 }
 
 /// Losing the tail of the WAL may lose votes, so the member could vote twice in a term. The peers

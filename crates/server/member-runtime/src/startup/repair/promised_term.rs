@@ -128,8 +128,8 @@ impl RepairContext<'_> {
             return Ok(None);
         }
 
-        // A member that no response lists has left the cluster. It can no longer rely on this
-        // member's vote or entries, so its response is not needed.
+        // A member that no response lists has left the cluster. The others have stored its
+        // removal and ignore it, so it can win no more votes, and its response is not needed.
         errors.retain(|id, _| reported_peers.is_empty() || reported_peers.contains_key(id));
 
         // Prefer a permanent error, which stops the retries.
