@@ -169,8 +169,11 @@ impl Replica {
     pub(crate) fn on_acknowledged(&mut self, index: Index, compacted_index: Index) -> bool {
         let has_advanced = self.on_durable(index);
         match self.mode {
-            // A probe succeeds even if it confirms no new entry.
-            ProgressState::Probe if index == self.match_index => self.resume_replication(),
+            // A probe succeeds even if it confirms no new entry. A known index below its position
+            // responds to an earlier message, and resuming from there could repeat a snapshot.
+            ProgressState::Probe if has_advanced || index == self.prev_index => {
+                self.resume_replication();
+            }
             ProgressState::Replicate if has_advanced => self.window.release_through(index),
             ProgressState::Snapshot if has_advanced => {
                 // It does not matter how the member caught up, if the log continues from there.

@@ -154,6 +154,28 @@ fn acknowledgment_during_snapshot_resumes_replication_if_log_continues_from_it()
     }
 }
 
+/// Index 0 is the response to a delayed message from an earlier term of the same leader.
+#[test]
+fn stale_acknowledgment_after_snapshot_does_not_repeat_it() {
+    let mut cluster = new_cluster_with_full_window();
+    for (old_leader, new_leader) in [(1, PEER_2), (2, LOCAL_ID)] {
+        cluster.raft(old_leader).transfer_leader(new_leader);
+        cluster.settle_without(&[3]);
+    }
+    cluster.node(LOCAL_ID).compact(Index(5));
+    cluster.raft(1).tick();
+    cluster.settle_losing(|message| message.kind == Snap);
+    assert_eq!(third_progress(&mut cluster).pending_snapshot, Index(9));
+
+    let raft = cluster.raft(1);
+    raft.report_snapshot(PEER_3, true);
+    raft.step(Message { index: Index(0), ..message_from(PEER_3, AppResp, 4) })
+        .expect("the input is valid");
+
+    let progress = third_progress(&mut cluster);
+    assert_eq!((progress.state, progress.next), (ProgressState::Probe, Index(10)));
+}
+
 #[test]
 fn overlapping_writes_are_acknowledged_and_applied_as_each_becomes_durable() {
     let mut cluster = Cluster::new(3, 3, |_| {});
