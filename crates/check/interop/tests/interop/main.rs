@@ -38,6 +38,7 @@ mod jwt;
 mod kill;
 mod kube_apiserver;
 mod kubeadm;
+mod leadership_transfer;
 mod log_texts;
 mod long_run;
 mod member_state;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use mainstay_apply::ApplyReply;
 use mainstay_failpoints::fail_value;
 use mainstay_membership::{Member, MembershipChange};
@@ -14,7 +15,7 @@ use mainstay_types::{Index, MemberId, ServerVersion};
 use tokio::sync::oneshot;
 
 use super::MemberHandle;
-use crate::consensus::command::Command;
+use crate::consensus::command::{Command, ReadReplySender};
 use crate::consensus::events::MemberEvent;
 use crate::options::queue_allowance;
 use crate::peers::transport::{DbExport, PeerFeatures, Transport};
@@ -27,6 +28,9 @@ use crate::threads::stop::StopReason;
 
 /// The longest time for which a leadership transfer delays a removal. etcdctl waits for 5 seconds.
 const TRANSFER_BEFORE_REMOVAL_MAX: Duration = Duration::from_secs(3);
+/// How long a leader waits to learn which followers can store an entry. A shutdown allows 800 ms for
+/// the whole transfer.
+const SUCCESSOR_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl MemberHandle {
     /// Accepts a message from a peer without blocking. If the inbox is full, the message is dropped
@@ -325,29 +329,42 @@ impl MemberHandle {
         Ok(())
     }
 
-    /// Transfers leadership in preparation for a shutdown or removal. Among the connected voters,
-    /// prefers the longest log, then a recent response, and then the oldest connection.
-    /// Does nothing if this member is not the leader or no other voter is connected.
+    /// Transfers leadership to the connected voter with the longest log, in preparation for a
+    /// shutdown or removal. Does nothing if this member is not the leader or no other voter is
+    /// connected.
     ///
     /// # Errors
     /// Fails in the same cases as [`MemberHandle::move_leader`].
     pub async fn transfer_leadership(&self) -> Result<(), RequestError> {
-        if !self.is_leader() {
+        let local_id = self.shared.identity.member;
+        let mut candidates = self.membership().voters();
+        candidates.retain(|id| *id != local_id && self.transport().connected_for(*id).is_some());
+        if !self.is_leader() || candidates.is_empty() {
             return Ok(());
         }
 
-        let local_id = self.shared.identity.member;
-        let transport = &self.shared.transport;
-        let peers = self.replication_progress().await?;
-        let other_voters = peers.iter().filter(|peer| peer.id != local_id && !peer.is_learner);
-        let candidates = other_voters.filter_map(|peer| {
-            let connected_time = transport.connected_for(peer.id)?;
-            Some((peer.matched, peer.recent_active, connected_time, peer.id))
-        });
-        match candidates.max() {
-            Some((.., transferee)) => self.move_leader(transferee).await,
+        // A frozen follower stays connected, and only falls behind once there is a new entry. If
+        // none can be committed, the longest log is still the best choice.
+        let _ = tokio::time::timeout(SUCCESSOR_PROBE_TIMEOUT, self.commit_empty_entry()).await;
+
+        let mut peers = self.replication_progress().await?;
+        peers.retain(|peer| candidates.contains(&peer.id));
+        match peers.iter().max_by_key(|peer| peer.matched) {
+            Some(successor) => self.move_leader(successor.id).await,
             None => Ok(()),
         }
+    }
+
+    /// Appends an empty entry as the leader, and waits until a quorum has stored it.
+    async fn commit_empty_entry(&self) -> Result<(), RequestError> {
+        let (reply_sender, commit_receiver) = ReadReplySender::new();
+        self.send(Command::ProposeAsLeader {
+            id: self.shared.request_ids.next(),
+            term: self.raft_status().term,
+            data: Bytes::new(),
+            on_commit: Some(reply_sender),
+        })?;
+        commit_receiver.await.map_err(|_| RequestError::Stopped)?
     }
 
     /// Starts the lease countdown. Call this once the member is ready and accepts renewals.
