@@ -19,6 +19,7 @@ mod metrics_page;
 mod network;
 mod peer;
 mod peer_metrics;
+mod range_stream;
 mod real_metrics;
 mod response_memory;
 mod services;
