@@ -1,6 +1,6 @@
 //! Simulates a fixed set of seeds, and verifies that every planted bug is caught.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_sim::{Bug, SimOptions, SimStats, run};
 use mainstay_testing::gate_or_soak;
@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 const EXTRA_SEEDS_MAX: u64 = 260;
 
 /// Counters that must be nonzero, to prove that the seeds exercise the situations they should test.
-const REQUIRED_EVENTS: [&str; 43] = [
+const REQUIRED_EVENTS: [&str; 42] = [
     "members stopped for lost entries",
     "members stopped for divergence",
     "fault: thread stalled",
@@ -117,6 +117,16 @@ fn simulation_catches_every_planted_bug() {
 
     eprintln!("failing seeds: {failing_seeds:?}");
     assert!(failing_seeds.values().all(Option::is_some), "not caught: see above");
+
+    // A seed proves nothing about a bug if it also fails without it.
+    let distinct_seeds: BTreeSet<u64> = failing_seeds.into_values().flatten().collect();
+    for seed in distinct_seeds {
+        if let Err(failure) = run(options_for_seed(seed)) {
+            // The simulator's panic hook hides the messages of test threads.
+            eprintln!("seed {seed} fails without a planted bug: {}", failure.message);
+            panic!("see above");
+        }
+    }
 }
 
 #[test]
