@@ -28,6 +28,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_sync::WaiterCounts;
 use mainstay_types::format_bytes;
 use mainstay_types::limits::{CLIENT_PROGRESS_BYTES_MIN, SMALL_RESERVATION_BYTES_MAX};
 use parking_lot::Mutex;
@@ -124,7 +125,7 @@ pub struct MemoryBudget {
     /// See [`MemoryBudget::update_expected_bytes`].
     expected_bytes: AtomicUsize,
     /// The length of each queue, readable without locking `queues`.
-    queue_lengths: [AtomicUsize; ACCOUNT_COUNT],
+    queue_lengths: WaiterCounts<ACCOUNT_COUNT>,
     queues: Mutex<[FairQueue; ACCOUNT_COUNT]>,
     /// All live clients, keyed by ID and thus oldest first.
     clients: Mutex<BTreeMap<usize, Weak<ClientState>>>,
@@ -332,16 +333,15 @@ impl MemoryBudget {
 
     /// Returns the number of reservations queued for `account`.
     pub fn waiter_count(&self, account: MemoryAccount) -> usize {
-        self.queue_lengths[account as usize].load(SeqCst)
+        self.queue_lengths.get(account as usize)
     }
 
     /// Returns whether any reservation waits for the memory that is held in `account`. Clients
     /// without credentials mostly wait for their own limit, and only count for their own account.
     pub fn is_contended(&self, account: MemoryAccount) -> bool {
         let is_competitor = |other| other == account || other != MemoryAccount::Untrusted;
-        MemoryAccount::ALL
-            .into_iter()
-            .any(|other| is_competitor(other) && self.waiter_count(other) > 0)
+        self.queue_lengths
+            .has_waiters_after_release(|index| is_competitor(MemoryAccount::ALL[index]))
     }
 
     /// Returns the name of the client with the most memory in `account`, and its usage in bytes.
@@ -389,7 +389,7 @@ impl MemoryBudget {
         }
 
         let mut connections = self.live_clients();
-        connections.retain(|client| client.0.waker.lock().is_some());
+        connections.retain(|client| client.0.task.lock().waker.is_some());
         // Connections that are already closing come first, because they are about to free their
         // memory. Among equals, the newest is closed.
         connections.sort_by_cached_key(|client| {
@@ -461,7 +461,7 @@ impl MemoryBudget {
                 queue.virtual_time = queue.virtual_time.max(head.key().finish_tag);
                 results.push((head.remove(), result));
             }
-            self.queue_lengths[account as usize].store(queue.waiters.len(), SeqCst);
+            self.queue_lengths.set(account as usize, queue.waiters.len());
         }
 
         // Unlock first: if a receiver is gone, dropping its reservation takes the lock again.
@@ -486,9 +486,14 @@ struct ClientState {
     id: usize,
     name: String,
     usage_by_account: [AccountUsage; ACCOUNT_COUNT],
-    is_closed: AtomicBool,
-    /// Wakes the task that drives the connection.
-    waker: Mutex<Option<Waker>>,
+    task: Mutex<ConnectionTask>,
+}
+
+/// The task that drives a client's connection.
+#[derive(Debug, Default)]
+struct ConnectionTask {
+    waker: Option<Waker>,
+    is_closed: bool,
 }
 
 /// One client's use of one account.
@@ -515,8 +520,7 @@ impl ClientBudget {
             id: budget.next_client_id.fetch_add(1, Relaxed),
             name: name.to_owned(),
             usage_by_account: Default::default(),
-            is_closed: AtomicBool::default(),
-            waker: Mutex::default(),
+            task: Mutex::default(),
         });
         state.budget.clients.lock().insert(state.id, Arc::downgrade(&state));
         ClientBudget(state)
@@ -684,7 +688,7 @@ impl ClientBudget {
                 let arrival_tick = budget.tick_count.load(Relaxed);
                 let waiter = MemoryWaiter { client: self.clone(), bytes, arrival_tick, sender };
                 queue.waiters.insert(position, waiter);
-                budget.queue_lengths[account as usize].store(queue.waiters.len(), SeqCst);
+                budget.queue_lengths.set(account as usize, queue.waiters.len());
                 drop(queues);
 
                 // Memory may have been released after `try_reserve` but before we were queued.
@@ -743,12 +747,12 @@ impl ClientBudget {
 
     /// Registers the task to wake when the client is closed or stall detection must start.
     pub fn set_waker(&self, waker: &Waker) {
-        *self.0.waker.lock() = Some(waker.clone());
+        self.0.task.lock().waker = Some(waker.clone());
     }
 
     /// Wakes the task registered with [`ClientBudget::set_waker`].
     pub fn wake(&self) {
-        if let Some(waker) = &*self.0.waker.lock() {
+        if let Some(waker) = &self.0.task.lock().waker {
             waker.wake_by_ref();
         }
     }
@@ -756,13 +760,13 @@ impl ClientBudget {
     /// Signals the connection's task to close it, and records a rejection by `limit`.
     pub fn close(&self, limit: Limit) {
         self.record_refusal(limit);
-        self.0.is_closed.store(true, SeqCst);
+        self.0.task.lock().is_closed = true;
         self.wake();
     }
 
     /// Returns whether [`ClientBudget::close`] was called.
     pub fn is_closed(&self) -> bool {
-        self.0.is_closed.load(SeqCst)
+        self.0.task.lock().is_closed
     }
 }
 

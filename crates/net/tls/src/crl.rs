@@ -12,7 +12,6 @@ use std::future::{Future, poll_fn};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 
 use mainstay_certificates::{Certificate, RevokedSerials, ValidityPeriod};
@@ -53,14 +52,21 @@ struct OpenConnection {
 
 #[derive(Debug, Default)]
 struct CancelFlag {
-    is_cancelled: AtomicBool,
-    waker: Mutex<Option<Waker>>,
+    state: Mutex<CancelState>,
+}
+
+#[derive(Debug, Default)]
+struct CancelState {
+    is_cancelled: bool,
+    waker: Option<Waker>,
 }
 
 impl CancelFlag {
     fn cancel(&self) {
-        self.is_cancelled.store(true, Ordering::Release);
-        if let Some(waker) = self.waker.lock().take() {
+        let mut state = self.state.lock();
+        state.is_cancelled = true;
+        if let Some(waker) = state.waker.take() {
+            drop(state);
             waker.wake();
         }
     }
@@ -90,16 +96,15 @@ pub async fn run_until_revoked<T>(
     let Some(RevocationGuard { cancel_flag, .. }) = guard else { return Some(connection.await) };
 
     let mut connection = pin!(connection);
-    let mut is_waker_registered = false;
     poll_fn(|cx| {
-        if !is_waker_registered {
-            // A task has only one waker, so register it once. Later polls only check the flag.
-            is_waker_registered = true;
-            *cancel_flag.waker.lock() = Some(cx.waker().clone());
-        }
-        if cancel_flag.is_cancelled.load(Ordering::Acquire) {
+        let mut state = cancel_flag.state.lock();
+        if state.is_cancelled {
             return Poll::Ready(None);
         }
+        // A task has only one waker, so register it once.
+        state.waker.get_or_insert_with(|| cx.waker().clone());
+        drop(state);
+
         connection.as_mut().poll(cx).map(Some)
     })
     .await

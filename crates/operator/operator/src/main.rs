@@ -79,8 +79,10 @@ fn main() -> ExitCode {
 
     // Log only this crate's events: kube logs undecodable responses, which may contain Secrets.
     let log_filter = Targets::new().with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
-    let log_layer =
-        tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
+    let log_layer = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_target(false)
+        .with_ansi(false);
     tracing_subscriber::registry()
         .with(log_layer.log_internal_errors(false))
         .with(log_filter)

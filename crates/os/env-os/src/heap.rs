@@ -7,34 +7,34 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::thread::{self, Thread};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+type WakeThread = dyn Fn() + Send + Sync;
+
 static COLLECTOR: OnceLock<fn()> = OnceLock::new();
 static REQUEST_COUNT: AtomicU64 = AtomicU64::new(0);
-static THREADS: Mutex<Vec<Weak<Thread>>> = Mutex::new(Vec::new());
+static THREADS: Mutex<Vec<Weak<WakeThread>>> = Mutex::new(Vec::new());
 static TASKS: Notify = Notify::const_new();
 
 thread_local! {
-    static THREAD_STATE: ThreadState = ThreadState::register();
+    static SERVED_REQUEST_COUNT: Cell<u64> = const { Cell::new(0) };
 }
 
-struct ThreadState {
-    /// Keeps the thread listed in [`THREADS`] until it exits.
-    _thread: Arc<Thread>,
-    served_request_count: Cell<u64>,
+/// Keeps the function that was passed to [`wake_on_request`] registered until it is dropped.
+#[must_use]
+pub struct CollectionSubscription {
+    _wake_thread: Arc<WakeThread>,
 }
 
-impl ThreadState {
-    fn register() -> ThreadState {
-        let thread = Arc::new(thread::current());
-        let mut threads = THREADS.lock();
-        threads.retain(|thread| thread.strong_count() > 0);
-        threads.push(Arc::downgrade(&thread));
-        ThreadState { _thread: thread, served_request_count: Cell::new(0) }
-    }
+/// Makes each request call `wake_thread`, whose thread must then call [`collect_if_requested`].
+pub fn wake_on_request(wake_thread: Box<dyn Fn() + Send + Sync>) -> CollectionSubscription {
+    let wake_thread: Arc<WakeThread> = Arc::from(wake_thread);
+    let mut threads = THREADS.lock();
+    threads.retain(|thread| thread.strong_count() > 0);
+    threads.push(Arc::downgrade(&wake_thread));
+    CollectionSubscription { _wake_thread: wake_thread }
 }
 
 /// Sets the function that collects the calling thread's heap. Without one, this module does
@@ -51,16 +51,16 @@ pub fn request_collection() {
 
     REQUEST_COUNT.fetch_add(1, Ordering::Relaxed);
     TASKS.notify_waiters();
-    for thread in THREADS.lock().iter().filter_map(Weak::upgrade) {
-        thread.unpark();
+    for wake_thread in THREADS.lock().iter().filter_map(Weak::upgrade) {
+        wake_thread();
     }
 }
 
-/// Collects the calling thread's heap if that has been requested. Later requests unpark the thread.
+/// Collects the calling thread's heap if that has been requested.
 pub fn collect_if_requested() {
     let Some(collect) = COLLECTOR.get() else { return };
     let request_count = REQUEST_COUNT.load(Ordering::Relaxed);
-    let served_count = THREAD_STATE.with(|state| state.served_request_count.replace(request_count));
+    let served_count = SERVED_REQUEST_COUNT.replace(request_count);
     if served_count != request_count {
         collect();
     }

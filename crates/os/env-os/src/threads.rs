@@ -5,8 +5,7 @@
 //! exit. Outside a group, these functions behave like their counterparts in `std` and tokio.
 
 use std::any::Any;
-use std::cell::{Cell, RefCell};
-use std::ffi::CString;
+use std::cell::RefCell;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
@@ -22,7 +21,6 @@ use crate::panics::panic_message;
 
 thread_local! {
     static CURRENT_GROUP: RefCell<Option<ThreadGroup>> = const { RefCell::new(None) };
-    static ROLE: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
 /// The threads of one member. Clones refer to the same group.
@@ -50,7 +48,7 @@ struct GroupState {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("internal error on thread {thread}, please report it: {message}")]
 pub struct ThreadPanic {
-    /// The [role](current_role) of the thread.
+    /// The name of the thread.
     pub thread: String,
     /// The panic message.
     pub message: String,
@@ -166,26 +164,6 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, ThreadPanic> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|payload| record_panic(&*payload))
 }
 
-/// Names the work that a pooled thread is doing. `None` restores the thread's own name.
-///
-/// Debug builds also pass the role to the kernel as the thread's name, so that a debugger or a test
-/// can find the thread. Release builds save that system call.
-pub fn set_role(role: Option<&'static str>) {
-    let old_role = cfg!(debug_assertions).then(current_role);
-    ROLE.set(role);
-    if old_role.is_some_and(|old_role| old_role != current_role())
-        && let Ok(name) = CString::new(current_role())
-    {
-        // The name is only a diagnostic aid.
-        let _ = rustix::thread::set_name(&name);
-    }
-}
-
-/// Returns the role that was set with [`set_role`], or else the name of the calling thread.
-pub fn current_role() -> String {
-    ROLE.get().or(std::thread::current().name()).unwrap_or("unnamed").to_owned()
-}
-
 /// Returns whether a thread or task in the caller's group has panicked.
 pub fn has_group_panicked() -> bool {
     CURRENT_GROUP.with_borrow(|group| {
@@ -259,7 +237,10 @@ fn record_and_resume_panic<T>(result: std::thread::Result<T>) -> T {
 }
 
 fn record_panic(payload: &(dyn Any + Send)) -> ThreadPanic {
-    let panic = ThreadPanic { thread: current_role(), message: panic_message(payload) };
+    let panic = ThreadPanic {
+        thread: std::thread::current().name().unwrap_or_default().to_owned(),
+        message: panic_message(payload),
+    };
     if let Some(ThreadGroup(group)) = current_group() {
         group.first_panic.get_or_init(|| panic.clone());
         group.waiting_tasks.notify_waiters();

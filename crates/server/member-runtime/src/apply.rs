@@ -27,6 +27,7 @@ use mainstay_apply::{
 use mainstay_failpoints::fail_point;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_raft::{Entry, EntryKind, Snapshot};
+use mainstay_sync::queue::{Inbox, Receiver};
 use mainstay_types::{Index, Term};
 use parking_lot::Mutex;
 use prost::encoding::{decode_key, decode_varint};
@@ -41,8 +42,6 @@ use crate::startup::error::BootError;
 use crate::storage::committer_handle::SnapshotRequest;
 use crate::storage::snapshot_receiver::received_db_path;
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver};
-use crate::threads::workers;
 use crate::watch::RevisionChanges;
 use compaction::RunningCompaction;
 use handle::{ApplyCommand, CheckpointSlot};
@@ -289,8 +288,7 @@ impl Applier {
             }
         }
 
-        let has_more_work = applied_count < entries.len() || self.next_compaction_step_at.is_some();
-        mailbox::with_one_wakeup(|| self.publish(results, has_more_work));
+        mailbox::with_one_wakeup(|| self.publish(results));
         applied_count
     }
 
@@ -506,15 +504,11 @@ impl Applier {
 
     /// Publishes a batch's results in this order: view, leases, events, applied index, replies.
     /// Replies come last because a client that has received one may rely on everything else.
-    fn publish(&mut self, results: ApplyResults, has_more_work: bool) {
+    fn publish(&mut self, results: ApplyResults) {
         let shared = &*self.shared;
         shared.published.publish_batch(&self.state_machine);
         self.publish_archive_checkpoint();
 
-        // Only from here on, because replacing the view may free a large key index.
-        if !has_more_work {
-            workers::begin_handoff();
-        }
         shared.published.publish_events(results.events, |batch| shared.watch.publish(batch));
         if let Some(revision) = results.compact_revision {
             shared.watch.report_compaction(revision);

@@ -8,6 +8,7 @@ use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
 use mainstay_lease::LeaseTimerOptions;
 use mainstay_raft_node::RaftNode;
+use mainstay_sync::queue::{Receiver, Sender, bounded};
 use mainstay_types::limits::PROPOSALS_WAITING_MAX;
 use parking_lot::Mutex;
 
@@ -42,7 +43,6 @@ use crate::storage::snapshot_cleanup::SnapshotCleanup;
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
 use crate::threads::part::Part;
-use crate::threads::queue::{Receiver, Sender, bounded};
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopSignal;
 use crate::watch::{self, WatchDeps};
@@ -78,7 +78,7 @@ pub enum PartName {
 }
 
 impl PartName {
-    pub(crate) fn as_str(self) -> &'static str {
+    pub(crate) fn thread_name(self) -> &'static str {
         match self {
             PartName::Log => "log",
             PartName::LogRead => "log-read",

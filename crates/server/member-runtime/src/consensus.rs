@@ -36,6 +36,7 @@ use std::time::Duration;
 use mainstay_failpoints::fail_point;
 use mainstay_raft::{Entry, RaftNodeStatus, StepError};
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
+use mainstay_sync::queue::Receiver;
 use mainstay_types::{Index, MemberId};
 
 use crate::hooks::SafetyStep;
@@ -47,7 +48,6 @@ use crate::shared::Shared;
 use crate::storage::disk_check::NoDiskGuard;
 use crate::storage::log_thread::PersistRequest;
 use crate::threads::part::NextTurn;
-use crate::threads::queue::Receiver;
 use crate::threads::stop::StopReason;
 use apply_progress::ApplyProgress;
 use command::{Command, LoopControl, reply_all};

@@ -439,8 +439,7 @@ impl MemberHandle {
     ///
     /// Spawn it once on a single-threaded runtime. It never completes.
     pub async fn report_progress(&self) {
-        let name = mainstay_env_os::threads::current_role();
-        let activity = self.shared.watched_threads.register(&name, Arc::default());
+        let activity = self.shared.watched_threads.register_current_thread(Arc::default());
         loop {
             activity.record_work_start(false);
             tokio::time::sleep(2 * SAMPLE_INTERVAL).await;

@@ -14,8 +14,6 @@
 //!   version of the key space.
 //! - The *overlay* is the in-memory buffer of applied rows, which the *committer* writes to the
 //!   database file.
-//! - The *log*, *apply* and *watch threads* are the workers that currently have those parts. They
-//!   swap parts between turns (`threads/workers.rs`), so no state may be tied to a thread.
 //! - A *shard* is a thread that serves a subset of the client connections.
 //!
 //! Start reading at [`MemberRuntime::start`]. To follow a put, read [`MemberHandle::propose_as`]
@@ -51,6 +49,7 @@ use std::thread::JoinHandle;
 
 use mainstay_env::{Clock, Disk, Rng};
 use mainstay_env_os::threads::spawn;
+use mainstay_sync::queue::{Receiver, RecvError, Sender};
 
 use assembly::{AssembledMember, MemberEnvironment, MemberParts, PartName};
 use leader::corruption::CorruptionChecker;
@@ -58,10 +57,9 @@ use leader::version_monitor::VersionMonitor;
 use shared::Shared;
 use startup::divergence_marker;
 use storage::scrub::Scrubber;
-use threads::queue::{Receiver, RecvError, Sender};
+use threads::part::{self, Part};
 use threads::read_pool::ReadPool;
 use threads::watchdog::{QUEUED_REPORTS_MAX, SAMPLE_INTERVAL, Watchdog, WatchdogReport};
-use threads::workers::{PartHandle, WorkerPool};
 
 pub use apply::view_slot::ViewSummary;
 pub use archive::ArchiveLink;
@@ -84,9 +82,6 @@ pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 pub use threads::stop::StopReason;
 pub use watch::{WatchClient, WatchCommand, WatchStream, WatcherPage};
 
-/// The parts that a write passes through, one after the other.
-const WRITE_PATH: [PartName; 3] = [PartName::Log, PartName::Apply, PartName::Watch];
-
 /// Minimum size of the read pool, which normally has one thread per CPU.
 const READ_THREADS_MIN: usize = 2;
 /// Maximum number of threads in the read pool.
@@ -103,7 +98,7 @@ pub struct MemberRuntime {
     ready: tokio::sync::watch::Receiver<bool>,
     /// Dropping this sender stops the background work.
     shutdown_sender: Option<Sender<()>>,
-    parts: Vec<(PartName, PartHandle)>,
+    part_threads: Vec<(PartName, JoinHandle<()>)>,
     /// The other threads to join at shutdown, such as the read pool and the watchdog.
     helper_threads: Vec<JoinHandle<()>>,
     /// Whether the member was created during this startup.
@@ -176,28 +171,28 @@ impl MemberRuntime {
 
         // Each thread hands its remaining work to the next one before it exits.
         shared.consensus.stop();
-        self.join_part(PartName::Consensus);
+        self.join_part_thread(PartName::Consensus);
         // After a panic, the consensus thread exits without doing this itself.
         shared.consensus.shut_down();
         shared.apply.stop();
-        self.join_part(PartName::Apply);
+        self.join_part_thread(PartName::Apply);
         shared.committer.stop();
-        self.join_part(PartName::Committer);
+        self.join_part_thread(PartName::Committer);
 
         shared.log.stop();
         shared.watch.stop();
         shared.read_pool.stop();
-        for (_, part) in self.parts {
-            part.join();
+        for (_, thread) in self.part_threads {
+            join_thread(thread);
         }
         for thread in self.helper_threads {
             join_thread(thread);
         }
     }
 
-    fn join_part(&mut self, name: PartName) {
-        for (_, part) in self.parts.extract_if(.., |(part_name, _)| *part_name == name) {
-            part.join();
+    fn join_part_thread(&mut self, name: PartName) {
+        for (_, thread) in self.part_threads.extract_if(.., |(part_name, _)| *part_name == name) {
+            join_thread(thread);
         }
     }
 }
@@ -223,7 +218,7 @@ fn start_threads(
         handle: MemberHandle { shared },
         ready,
         shutdown_sender: Some(shutdown_sender),
-        parts: Vec::new(),
+        part_threads: Vec::new(),
         helper_threads,
         is_new,
     };
@@ -240,9 +235,16 @@ fn spawn_member_threads(
     parts: MemberParts,
     shutdown: &Receiver<()>,
 ) -> std::io::Result<()> {
-    start_parts(runtime, parts)?;
-
     let shared = &runtime.handle.shared;
+    for (name, part) in parts {
+        let thread = spawn_part_thread(name, part, shared)?;
+        // `stop` does not wait for these: hashing a large store takes seconds, and the log reader
+        // exits only when the last handle is dropped.
+        if !matches!(name, PartName::CompactHash | PartName::LogRead) {
+            runtime.part_threads.push((name, thread));
+        }
+    }
+
     runtime.helper_threads.push(start_watchdog(shared, shutdown, &runtime.ready)?);
 
     let preload_shared = Arc::clone(shared);
@@ -252,30 +254,23 @@ fn spawn_member_threads(
     start_monitors(shared, shutdown, &mut runtime.helper_threads)
 }
 
-/// Starts a thread for each part. The parts of [`WRITE_PATH`] share one pool of threads.
-fn start_parts(runtime: &mut MemberRuntime, parts: MemberParts) -> std::io::Result<()> {
-    let shared = &runtime.handle.shared;
-    let write_pool = WorkerPool::new(Arc::clone(&shared.clock));
-    for (name, part) in parts {
-        let (pool, thread_name) = match WRITE_PATH.iter().position(|step| *step == name) {
-            Some(index) => (Arc::clone(&write_pool), format!("worker-{index}")),
-            None => (WorkerPool::new(Arc::clone(&shared.clock)), name.as_str().to_owned()),
-        };
+/// Spawns a thread that runs `part` until the part finishes.
+fn spawn_part_thread(
+    name: PartName,
+    mut part: Box<dyn Part>,
+    shared: &Shared,
+) -> std::io::Result<JoinHandle<()>> {
+    let clock = Arc::clone(&shared.clock);
+    let watched_threads = Arc::clone(&shared.watched_threads);
+    spawn(name.thread_name(), move || {
         let activity = match name {
-            // The watchdog ignores these parts. They read the whole store or index in one step,
-            // which may take a long time, and no request waits for them.
+            // The watchdog ignores these threads. They read the whole store or index in one
+            // step, which may take a long time, and no request waits for them.
             PartName::CompactHash | PartName::Index => None,
-            _ => Some(shared.watched_threads.register(name.as_str(), part.inbox().wakeup_flag())),
+            _ => Some(watched_threads.register_current_thread(part.inbox().wakeup_flag())),
         };
-
-        let handle = pool.spawn(&thread_name, name.as_str(), part, activity)?;
-        // `stop` does not wait for these: hashing a large store takes seconds, and the log reader
-        // exits only when the last handle is dropped.
-        if !matches!(name, PartName::CompactHash | PartName::LogRead) {
-            runtime.parts.push((name, handle));
-        }
-    }
-    Ok(())
+        part::run(&mut *part, &*clock, activity.as_deref());
+    })
 }
 
 /// Starts the watchdog, which reports stuck threads until `shutdown` is closed.
@@ -308,7 +303,7 @@ fn start_watchdog(
 
             let mut threads = shared.watched_threads.activities();
             // Ignore the background thread during startup, when it may wait for peers' hashes.
-            let background_name = PartName::Background.as_str();
+            let background_name = PartName::Background.thread_name();
             threads.retain(|thread| *ready.borrow() || thread.name != background_name);
             let stuck_threads = watchdog.sample(&threads, shared.clock.now());
             shared.stats.stuck.store(Arc::new(stuck_threads));

@@ -1,10 +1,9 @@
 //! Types used in requests to the member and in its responses.
 
 use mainstay_apply::{ApplyError, ApplyReply};
+use mainstay_sync::queue::TrySendError;
 use mainstay_types::{ClusterId, MemberId};
 use prost::encoding::{self, DecodeContext};
-
-use crate::threads::queue::TrySendError;
 
 /// Ids of a member and of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,6 +14,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::prost::Message as _;
 use mainstay_raft::LogRead;
+use mainstay_sync::queue::Sender;
 use mainstay_types::Term;
 
 use crate::RuntimeOptions;
@@ -37,7 +38,6 @@ use crate::storage::committer_handle::CommitterHandle;
 use crate::storage::log_thread::LogHandle;
 use crate::storage::snapshot_cleanup::SnapshotCleanup;
 use crate::storage::space_monitor::SpaceMonitor;
-use crate::threads::queue::Sender;
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopSignal;
 use crate::threads::watchdog::WatchedThreads;

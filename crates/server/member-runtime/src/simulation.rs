@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mainstay_apply::StateMachine;
 use mainstay_raft_node::RaftNode;
+pub use mainstay_sync::queue::Inbox;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::apply::Applier;
@@ -18,7 +19,6 @@ use crate::options::RuntimeOptions;
 use crate::startup::boot::BootedMember;
 pub use crate::storage::disk_check::is_running_raft;
 pub use crate::threads::part::{NextTurn, Part};
-pub use crate::threads::queue::Inbox;
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopReason;
 

@@ -17,7 +17,7 @@ mod tests;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -28,6 +28,7 @@ use mainstay_limits::memory::{
     ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation, PendingReservation,
 };
 use mainstay_mvcc::{MvccError, MvccEvent};
+use mainstay_sync::queue::{Inbox, Receiver, Sender, bounded};
 use mainstay_types::limits::{
     SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX, WATCHER_BYTES,
 };
@@ -36,14 +37,13 @@ use mainstay_watch::{
     WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody, WatchStreamId,
     WatcherState,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::hooks::{RuntimeHooks, SafetyStep, Tunable};
 use crate::replies::mailbox;
 use crate::stats::Stats;
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::queue_counter::QueueCounter;
 use history::{ChunkOutcome, HistorySource, UNRESERVED_BYTES_MAX, event_kind, read_chunk};
 use outbox::{Outbox, OutboxSender};
@@ -180,16 +180,22 @@ struct WatchHandleInner {
 /// Counters and flags shared by the applier, the streams and the watch thread.
 #[derive(Default)]
 struct SharedWatchState {
-    /// Number of open streams. While there are none, batches are not queued at all.
-    streams: QueueCounter,
     /// Bytes of the batches in the queue.
     batch_bytes: QueueCounter,
+    notices: Mutex<StoreNotices>,
+}
+
+/// The changes of the store that bypass the queue, and what decides whether they need a wake-up.
+#[derive(Default)]
+struct StoreNotices {
+    /// Number of open streams. While there are none, batches are not queued at all.
+    stream_count: usize,
     /// Whether the queue contains a [`WatchInput::Check`].
-    is_check_queued: AtomicBool,
+    is_check_queued: bool,
     /// The revision of a compaction that the hub has not been notified of yet, or 0.
-    pending_compaction: AtomicI64,
+    pending_compaction: i64,
     /// The newest revision whose batch was not queued.
-    skipped_to: AtomicI64,
+    skipped_to: i64,
 }
 
 /// Creates the watch handle and both watch threads' [`Part`]s, which run until
@@ -292,7 +298,7 @@ impl WatchHandle {
     /// view that contains them. Never blocks.
     pub(crate) fn publish(&self, changes: RevisionChanges) {
         let shared = &self.inner.state;
-        if shared.streams.load(Ordering::SeqCst) == 0 {
+        if shared.notices.lock().stream_count == 0 {
             self.skip_to(changes.revision());
             return;
         }
@@ -340,12 +346,11 @@ impl WatchHandle {
     /// Reports that the published view has reached `revision` without its events being queued, as
     /// happens after a snapshot or when the queue is full. Watchers read those events from history.
     pub(crate) fn skip_to(&self, revision: i64) {
-        let shared = &self.inner.state;
-        shared.skipped_to.fetch_max(revision, Ordering::SeqCst);
-        // The watch thread reads `skipped_to` after it has seen a new stream. So if this load
-        // misses a stream that is just opening, the thread still sees the revision stored above.
-        if shared.streams.load(Ordering::SeqCst) > 0 {
-            self.queue_store_check();
+        let mut notices = self.inner.state.notices.lock();
+        notices.skipped_to = notices.skipped_to.max(revision);
+        // A stream that opens later wakes the watch thread, which then reads `skipped_to`.
+        if notices.stream_count > 0 {
+            self.queue_store_check(notices);
         }
     }
 
@@ -355,12 +360,15 @@ impl WatchHandle {
             return;
         }
 
-        self.inner.state.pending_compaction.fetch_max(revision, Ordering::SeqCst);
-        self.queue_store_check();
+        let mut notices = self.inner.state.notices.lock();
+        notices.pending_compaction = notices.pending_compaction.max(revision);
+        self.queue_store_check(notices);
     }
 
-    fn queue_store_check(&self) {
-        if !self.inner.state.is_check_queued.swap(true, Ordering::SeqCst) {
+    fn queue_store_check(&self, mut notices: MutexGuard<'_, StoreNotices>) {
+        let was_queued = std::mem::replace(&mut notices.is_check_queued, true);
+        drop(notices);
+        if !was_queued {
             self.send(WatchInput::Check);
         }
     }
@@ -374,7 +382,7 @@ impl WatchHandle {
         let reservation = client.memory.force_reserve(MemoryAccount::Calls, WATCHER_BYTES);
         let outbox = Arc::new(Outbox::new(responses_max as usize, mailbox::current(), client));
 
-        self.inner.state.streams.add(1, Ordering::SeqCst);
+        self.inner.state.notices.lock().stream_count += 1;
         // If the watch thread has exited, the `OutboxSender` is dropped, which closes the stream.
         self.send(WatchInput::Open(id, OutboxSender(Arc::clone(&outbox)), reservation));
         WatchStream { id, handle: self.clone(), outbox, buffered_responses: Default::default() }
@@ -393,8 +401,8 @@ impl WatchHandle {
     }
 
     fn send(&self, input: WatchInput) {
-        // This fails only if the watch thread has exited, which closes every stream.
-        let _ = self.inner.inputs.send(input);
+        // The input is dropped if the watch thread has exited, which closes every stream.
+        self.inner.inputs.force_send(input);
     }
 }
 
@@ -450,7 +458,7 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.handle.inner.state.streams.subtract(1, Ordering::SeqCst);
+        self.handle.inner.state.notices.lock().stream_count -= 1;
         self.handle.send(WatchInput::Close(self.id));
     }
 }
@@ -521,8 +529,8 @@ impl WatchHost for HubHost {
         let mut outboxes = read.streams.iter().filter_map(|stream| self.outboxes.get(stream));
         let needs_copies = outboxes.any(|outbox| outbox.client.needs_copies);
         let memory_factor = if needs_copies { COPY_FACTOR } else { 1 };
-        // This cannot fail: the history thread exits only after this sender is dropped.
-        let _ = self.reads.send(HistoryJob { read, memory_factor });
+        // The queue is open: the history thread exits only after this sender is dropped.
+        self.reads.force_send(HistoryJob { read, memory_factor });
     }
 }
 
@@ -660,7 +668,8 @@ impl Part for WatchLoop {
         // Skip ahead only when no batches are queued, or their events would be read from history.
         // Do not wait for an empty queue, because commands may keep arriving.
         if shared.batch_bytes.load(Ordering::Relaxed) == 0 {
-            hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), host);
+            let skipped_to = shared.notices.lock().skipped_to;
+            hub.skip_to(skipped_to, host);
         }
 
         let now = clock.now();
@@ -702,9 +711,11 @@ impl HubWorker {
                 }
             }
             WatchInput::Check => {
-                // Cleared first, so that a later change queues another check.
-                self.shared.is_check_queued.store(false, Ordering::SeqCst);
-                let compact_revision = self.shared.pending_compaction.swap(0, Ordering::SeqCst);
+                let mut notices = self.shared.notices.lock();
+                notices.is_check_queued = false;
+                let compact_revision = std::mem::take(&mut notices.pending_compaction);
+                drop(notices);
+
                 if compact_revision > 0 {
                     self.hub.on_compaction(compact_revision, &mut self.host);
                 }

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mainstay_mvcc::{KvHash, MvccError, View};
+use mainstay_sync::queue::{Inbox, Receiver, Sender, bounded};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 
 /// Maximum number of stored hashes (upstream's `hashStorageMaxSize`).
 const HASHES_MAX: usize = 10;

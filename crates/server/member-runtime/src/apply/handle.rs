@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_apply::IndexCheckpoint;
 use mainstay_raft::{Entry, Snapshot};
+use mainstay_sync::queue::{Receiver, Sender, bounded};
 use mainstay_types::Index;
 use parking_lot::Mutex;
 
 use crate::hooks::{RuntimeHooks, SafetyStep};
-use crate::threads::queue::{Receiver, Sender, bounded};
 
 /// Where the applier leaves a checkpoint of the key index for the index writer to collect.
 pub(crate) type CheckpointSlot = Arc<Mutex<Option<IndexCheckpoint>>>;

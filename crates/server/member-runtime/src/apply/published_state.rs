@@ -2,7 +2,7 @@
 //!
 //! # Order of publication
 //!
-//! The values are replaced one by one, so that readers need no lock. A reader that sees one step
+//! The values are replaced one by one, so that readers need not wait. A reader that sees one step
 //! of a batch also sees the earlier steps:
 //!
 //! 1. The membership, the alarms and the auth state, right after each entry that changes them. A
@@ -27,15 +27,15 @@
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
 use mainstay_apply::{Alarms, AuthStore, StateMachine};
 use mainstay_lease::LeaseTable;
 use mainstay_membership::Membership;
 use mainstay_mvcc::{MvccError, View};
+use mainstay_sync::PublishedPermissions;
 use mainstay_types::{ETCD_VERSION, Index, Version};
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::view_slot::ViewSlot;
@@ -50,13 +50,9 @@ pub(crate) struct PublishedState {
     lease_table: ArcSwap<LeaseTable>,
     membership: ArcSwap<Membership>,
     alarms: ArcSwap<Alarms>,
-    auth: ArcSwap<AuthStore>,
-    /// A copy of `auth.is_enabled()`, which every request checks.
-    is_auth_enabled: AtomicBool,
+    auth: PublishedPermissions<AuthStore>,
     /// Counts changes to `auth`, so that streams know when to recheck permissions.
     auth_changes: watch::Sender<u64>,
-    /// Held while the auth state and the view of a snapshot are being published.
-    snapshot_lock: Mutex<()>,
     applied_index: AtomicU64,
     /// Index that a snapshot must reach before an etcd of the lowered cluster version can start on
     /// this directory, or 0.
@@ -70,10 +66,8 @@ impl PublishedState {
             lease_table: ArcSwap::from_pointee(state_machine.leases().clone()),
             membership: ArcSwap::new(Arc::clone(state_machine.membership())),
             alarms: ArcSwap::new(Arc::clone(state_machine.alarms())),
-            auth: ArcSwap::new(Arc::clone(state_machine.auth())),
-            is_auth_enabled: AtomicBool::new(state_machine.auth().is_enabled()),
+            auth: PublishedPermissions::new(Arc::clone(state_machine.auth())),
             auth_changes: watch::Sender::new(1),
-            snapshot_lock: Mutex::default(),
             applied_index: AtomicU64::new(applied_index.0),
             downgrade_index: AtomicU64::new(0),
         }
@@ -111,41 +105,28 @@ impl PublishedState {
 
     /// Returns an auth state that is at least as new as any view that the caller has loaded.
     pub(crate) fn auth(&self) -> Arc<AuthStore> {
-        self.wait_for_snapshot_auth();
-        self.auth.load_full()
+        Arc::clone(&self.auth.load())
     }
 
     /// Returns whether authentication is enabled in [`Self::auth`].
     pub(crate) fn is_auth_enabled(&self) -> bool {
-        self.wait_for_snapshot_auth();
-        self.is_auth_enabled_without_waiting()
+        self.auth.load().is_enabled()
     }
 
     /// Returns the auth state, which may be older than the view while a snapshot is being
     /// published. It must therefore not be used to authorize a read.
-    pub(crate) fn auth_without_waiting(&self) -> Guard<Arc<AuthStore>> {
-        self.auth.load()
+    pub(crate) fn auth_without_waiting(&self) -> Arc<AuthStore> {
+        Arc::clone(&self.auth.load_without_waiting())
     }
 
     /// Returns whether authentication is enabled in [`Self::auth_without_waiting`].
     pub(crate) fn is_auth_enabled_without_waiting(&self) -> bool {
-        self.is_auth_enabled.load(Ordering::Acquire)
+        self.auth.load_without_waiting().is_enabled()
     }
 
     /// Returns a counter that changes whenever [`Self::auth`] does.
     pub(crate) fn subscribe_to_auth_changes(&self) -> watch::Receiver<u64> {
         self.auth_changes.subscribe()
-    }
-
-    /// Waits for a concurrent [`Self::publish_snapshot`] to replace the auth state. A read rechecks
-    /// its permissions after loading its view, and so sees the users that belong to that view.
-    fn wait_for_snapshot_auth(&self) {
-        // Orders the caller's load of the view before the load of the lock state.
-        fence(Ordering::Acquire);
-        if self.snapshot_lock.is_locked() {
-            drop(self.snapshot_lock.lock());
-        }
-        fence(Ordering::Acquire);
     }
 
     /// Returns the cluster version, or the version above it while a downgrade is waiting for its
@@ -191,15 +172,14 @@ impl PublishedState {
     /// Publishes users and roles, and returns whether authentication was switched on or off. Must
     /// be called before publishing a view that contains data that the change is meant to hide.
     pub(super) fn publish_auth(&self, state_machine: &StateMachine) -> bool {
-        let was_switched = self.store_auth(state_machine.auth());
-        self.auth_changes.send_modify(|changes| *changes += 1);
-        was_switched
+        let was_enabled = self.is_auth_enabled_without_waiting();
+        let auth = state_machine.auth();
+        self.auth.store(Arc::clone(auth), || self.announce_auth_change());
+        auth.is_enabled() != was_enabled
     }
 
-    fn store_auth(&self, auth: &Arc<AuthStore>) -> bool {
-        self.auth.store(Arc::clone(auth));
-        let is_enabled = auth.is_enabled();
-        self.is_auth_enabled.swap(is_enabled, Ordering::AcqRel) != is_enabled
+    fn announce_auth_change(&self) {
+        self.auth_changes.send_modify(|changes| *changes += 1);
     }
 
     /// Publishes a view. Every view reaches its readers through this method.
@@ -227,14 +207,8 @@ impl PublishedState {
     /// two change together, so that each view is only read under its own permissions.
     pub(super) fn publish_snapshot(&self, state_machine: &StateMachine) {
         let view = state_machine.view();
-
-        let guard = self.snapshot_lock.lock();
-        // Signal the change first, because an unsynced watcher may read the new view immediately.
-        // Its stream then rechecks its permissions, which waits for the lock.
-        self.auth_changes.send_modify(|changes| *changes += 1);
-        self.publish_view(view);
-        self.store_auth(state_machine.auth());
-        drop(guard);
+        let auth = Arc::clone(state_machine.auth());
+        self.auth.store_with_view(auth, || self.announce_auth_change(), || self.publish_view(view));
 
         self.lease_table.store(Arc::new(state_machine.leases().clone()));
     }

@@ -1,4 +1,4 @@
-//! The combining lock around Raft (flat combining: Hendler, Incze, Shavit, Tzafrir, 2010).
+//! The [`CombiningLock`] around Raft.
 //!
 //! Raft does not run on one fixed thread. A thread with new input takes the lock if it is free and
 //! processes the whole queue. Otherwise it sets a flag, which makes the lock holder check the queue
@@ -16,19 +16,21 @@
 //! and for the work that `process_pending_work` leaves to it.
 
 use std::any::Any;
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_raft::{Message, MessageKind};
 use mainstay_raft_node::take_maintenance;
+use mainstay_sync::CombiningLock;
+use mainstay_sync::queue::{Inbox, Receiver, Sender, TrySendError};
 use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use crate::consensus::command::{Command, LoopControl};
 use crate::request::is_maintenance;
 use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver, Sender, TrySendError};
 use crate::threads::queue_counter::QueueCounter;
 
 /// Maximum number of passes over the queue in [`RaftLock::process_pending_work`]. The rest is
@@ -63,9 +65,7 @@ pub(crate) struct RaftLock {
     peer_message_bytes: QueueCounter,
     /// Taken out during a turn, so that a panic drops it instead of leaving it half updated for the
     /// next thread.
-    state: Mutex<Option<Box<dyn CommandProcessor>>>,
-    /// Whether input has arrived that the lock holder may have missed.
-    needs_queue_recheck: AtomicBool,
+    state: CombiningLock<Option<Box<dyn CommandProcessor>>>,
     /// Whether only the consensus thread may take the lock.
     consensus_thread_only: AtomicBool,
 }
@@ -77,8 +77,7 @@ impl RaftLock {
             commands,
             proposal_bytes: QueueCounter::new(0),
             peer_message_bytes: QueueCounter::new(0),
-            state: Mutex::new(None),
-            needs_queue_recheck: AtomicBool::new(false),
+            state: CombiningLock::new(None),
             consensus_thread_only: AtomicBool::new(true),
         }
     }
@@ -181,16 +180,7 @@ impl RaftLock {
 
     /// Makes the lock holder check the queue again.
     pub(crate) fn request_queue_recheck(&self) {
-        self.needs_queue_recheck.store(true, Ordering::SeqCst);
-        // `try_lock` may read the lock without a memory barrier. The fence orders the store before
-        // that read, so a holder that is releasing the lock cannot miss the flag.
-        fence(Ordering::SeqCst);
-    }
-
-    /// Returns whether the queue must be checked again. Must be called after releasing the lock.
-    fn needs_queue_recheck(&self) -> bool {
-        fence(Ordering::SeqCst);
-        self.needs_queue_recheck.load(Ordering::SeqCst)
+        self.state.request_recheck();
     }
 
     /// Processes the queue on the calling thread, without ever waiting for the lock.
@@ -203,28 +193,23 @@ impl RaftLock {
             return;
         }
 
-        self.request_queue_recheck();
-        for _ in 0..PASSES_MAX {
-            // If the lock is taken, its holder sees the flag.
-            let Some(mut guard) = self.state.try_lock() else { return };
-            let Some(mut state) = guard.take_if(|state| state.has_capacity()) else { break };
+        self.state.combine(PASSES_MAX, |slot| self.run_pass(slot), || self.wake());
+    }
 
-            self.needs_queue_recheck.swap(false, Ordering::SeqCst);
-            let control = state.run_turn();
-            *guard = Some(state);
-            if control == LoopControl::Stop {
-                // The consensus thread completes the shutdown.
-                self.restrict_to_consensus_thread(true);
-                break;
-            }
+    /// Runs one turn of Raft. Breaks if the consensus thread has to take over.
+    fn run_pass(&self, slot: &mut Option<Box<dyn CommandProcessor>>) -> ControlFlow<()> {
+        let Some(mut state) = slot.take_if(|state| state.has_capacity()) else {
+            return ControlFlow::Break(());
+        };
 
-            drop(guard);
-            if !self.needs_queue_recheck() {
-                return;
-            }
+        let control = state.run_turn();
+        *slot = Some(state);
+        if control == LoopControl::Stop {
+            // The consensus thread completes the shutdown.
+            self.restrict_to_consensus_thread(true);
+            return ControlFlow::Break(());
         }
-
-        self.wake();
+        ControlFlow::Continue(())
     }
 
     /// Locks the state. Panics if Raft has stopped.
@@ -260,22 +245,28 @@ pub(crate) struct ConsensusLoop {
 
 impl Part for ConsensusLoop {
     fn turn(&mut self) -> NextTurn {
-        let raft_lock = &self.raft_lock;
-        raft_lock.needs_queue_recheck.swap(false, Ordering::SeqCst);
+        let mut stopped_state = None;
+        let outcome = self.raft_lock.state.run_owner_pass(|slot| {
+            let mut state = slot.take()?;
+            if state.run_turn() == LoopControl::Stop {
+                state.drain_before_stop();
+                stopped_state = Some(state);
+                return None;
+            }
 
-        let mut guard = raft_lock.state.lock();
-        let Some(mut state) = guard.take() else { return NextTurn::Never };
-        if state.run_turn() == LoopControl::Stop {
-            state.drain_before_stop();
-            drop(guard);
+            let next_turn = state.next_turn();
+            *slot = Some(state);
+            Some(next_turn)
+        });
+
+        if let Some(mut state) = stopped_state {
             state.shut_down();
-            return NextTurn::Never;
         }
-
-        let next_turn = state.next_turn();
-        *guard = Some(state);
-        drop(guard);
-        if raft_lock.needs_queue_recheck() { NextTurn::Now } else { next_turn }
+        match outcome.result {
+            None => NextTurn::Never,
+            Some(_) if outcome.needs_recheck => NextTurn::Now,
+            Some(next_turn) => next_turn,
+        }
     }
 
     fn inbox(&self) -> &dyn Inbox {

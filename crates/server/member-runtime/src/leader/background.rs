@@ -10,6 +10,7 @@ use std::time::Duration;
 use mainstay_apply::quota::Quota;
 use mainstay_failpoints::fail_point;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
+use mainstay_sync::queue::{Inbox, Receiver};
 use mainstay_types::MemberId;
 use tokio::sync::{oneshot, watch};
 
@@ -23,7 +24,6 @@ use crate::peers::compatibility::IncompatiblePeer;
 use crate::shared::Shared;
 use crate::storage::log_thread::warn_about_slow_sync;
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver};
 
 /// Interval between runs of the periodic tasks.
 const TASK_INTERVAL: Duration = Duration::from_millis(500);

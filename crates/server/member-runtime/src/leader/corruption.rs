@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use mainstay_mvcc::MvccError;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_sync::queue::{Receiver, RecvError};
 use mainstay_types::MemberId;
 
 use crate::peers::transport::{PeerCall, PeerCallResponse, PeerHash};
 use crate::request::RequestError;
 use crate::shared::Shared;
-use crate::threads::queue::{Receiver, RecvError};
 use hash_comparison::{HashTally, HashVerdict, PeriodicHashCheck};
 
 /// Interval at which the thread wakes up to see whether a check is due.

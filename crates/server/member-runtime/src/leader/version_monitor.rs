@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use mainstay_membership::ClusterDowngrade;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
+use mainstay_sync::queue::{Receiver, RecvError};
 use mainstay_types::{ETCD_VERSION, MemberId, Term, Version};
 
 use crate::peers::transport::{PeerCall, PeerCallResponse};
 use crate::shared::Shared;
-use crate::threads::queue::{Receiver, RecvError};
 
 /// Interval between checks of the members' versions (etcd, `monitorVersionInterval`).
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);

@@ -9,7 +9,6 @@
 //! ten thousand of them, and the next reply must not have to wait for them all.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -17,8 +16,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use mainstay_env_os::wake_after_io;
+use mainstay_sync::{MailboxReply, ReplyMailbox};
 use mainstay_types::limits::WATCH_WAKES_PER_BATCH;
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -35,7 +34,7 @@ pub(crate) enum QueuedReply {
     Read(oneshot::Sender<Result<(), RequestError>>, Result<(), RequestError>),
 }
 
-impl QueuedReply {
+impl MailboxReply for QueuedReply {
     fn send(self) {
         match self {
             QueuedReply::Proposal(sender, result) => drop(sender.send(result)),
@@ -82,92 +81,22 @@ impl Drop for ReplyBatch {
 /// thread's pending proposals and reads.
 #[derive(Default)]
 pub(crate) struct Mailbox {
-    state: Mutex<MailboxState>,
-}
-
-#[derive(Default)]
-struct MailboxState {
-    replies: Vec<QueuedReply>,
-    /// Wakers of watch-stream tasks that have something to send, about one for each stream.
-    stream_wakers: VecDeque<Waker>,
-    delivery_waker: Option<Waker>,
-    is_closed: bool,
+    queue: ReplyMailbox<QueuedReply>,
 }
 
 impl Mailbox {
     /// Queues replies, and wakes the thread once for all of them.
     pub(crate) fn deliver(&self, replies: Vec<QueuedReply>) {
-        let mut state = self.state.lock();
-        if state.is_closed {
-            drop(state);
-            send_all(replies);
-            return;
-        }
-
-        if state.replies.is_empty() {
-            state.replies = replies;
-        } else {
-            state.replies.extend(replies);
-        }
-
-        let delivery_waker = state.delivery_waker.take();
-        drop(state);
-        if let Some(delivery_waker) = delivery_waker {
-            wake_thread(delivery_waker);
+        if let Some(mailbox_task) = self.queue.queue_replies(replies) {
+            wake_thread(mailbox_task);
         }
     }
 
     /// Queues the waker of a watch stream's task, for the mailbox task to wake in a later batch.
     pub(crate) fn queue_waker(&self, stream_waker: Waker) {
-        let mut state = self.state.lock();
-        if state.is_closed {
-            drop(state);
-            stream_waker.wake();
-            return;
+        if let Some(mailbox_task) = self.queue.queue_waker(stream_waker) {
+            wake_thread(mailbox_task);
         }
-
-        state.stream_wakers.push_back(stream_waker);
-        let delivery_waker = state.delivery_waker.take();
-        drop(state);
-        if let Some(delivery_waker) = delivery_waker {
-            wake_thread(delivery_waker);
-        }
-    }
-
-    /// Takes all queued replies and one batch of stream wakers. Registers `cx` for the next
-    /// delivery unless the batch is full, in which case the caller must reschedule itself.
-    fn take_batch(&self, cx: &Context<'_>) -> (Vec<QueuedReply>, Vec<Waker>) {
-        let mut state = self.state.lock();
-        if state.stream_wakers.len() < WATCH_WAKES_PER_BATCH {
-            state.delivery_waker = Some(cx.waker().clone());
-        }
-
-        let batch_len = state.stream_wakers.len().min(WATCH_WAKES_PER_BATCH);
-        let stream_wakers = state.stream_wakers.drain(..batch_len).collect();
-        (std::mem::take(&mut state.replies), stream_wakers)
-    }
-
-    fn close(&self) {
-        let mut state = self.state.lock();
-        state.is_closed = true;
-        let replies = std::mem::take(&mut state.replies);
-        let stream_wakers = std::mem::take(&mut state.stream_wakers);
-        drop(state);
-
-        send_all(replies);
-        wake_all(stream_wakers);
-    }
-}
-
-fn send_all(replies: Vec<QueuedReply>) {
-    for reply in replies {
-        reply.send();
-    }
-}
-
-fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
-    for waker in wakers {
-        waker.wake();
     }
 }
 
@@ -192,7 +121,9 @@ pub(crate) fn with_one_wakeup(deliver: impl FnOnce()) {
     let outer_wakers = DEFERRED_WAKERS.replace(Some(Vec::new()));
     deliver();
     let deferred_wakers = DEFERRED_WAKERS.replace(outer_wakers);
-    wake_all(deferred_wakers.unwrap_or_default());
+    for waker in deferred_wakers.unwrap_or_default() {
+        waker.wake();
+    }
 }
 
 fn wake_thread(waker: Waker) {
@@ -245,7 +176,7 @@ impl MailboxGuard {
 impl Drop for MailboxGuard {
     fn drop(&mut self) {
         if let Some(thread_mailbox) = THREAD_MAILBOX.take() {
-            thread_mailbox.mailbox.close();
+            thread_mailbox.mailbox.queue.close();
         }
     }
 }
@@ -270,15 +201,11 @@ pub(crate) async fn run_mailbox(process_commands: impl Fn()) {
             process_commands();
         }
 
-        let (replies, stream_wakers) = mailbox.take_batch(cx);
-        if !replies.is_empty() {
+        let summary = mailbox.queue.dispatch(cx.waker(), WATCH_WAKES_PER_BATCH);
+        if summary.has_sent_replies {
             rearm_early_timer(early_timer.as_mut(), cx);
         }
-        send_all(replies);
-
-        let is_full_batch = stream_wakers.len() == WATCH_WAKES_PER_BATCH;
-        wake_all(stream_wakers);
-        if is_full_batch {
+        if summary.is_full_batch {
             // Take the next batch after the woken tasks and any new requests have run.
             wake_after_io(cx);
         }

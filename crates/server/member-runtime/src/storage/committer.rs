@@ -13,13 +13,13 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_apply::CommittedState;
 use mainstay_backend::{Backend, BackendError};
 use mainstay_env::{Clock, Disk};
 use mainstay_raft::Snapshot;
+use mainstay_sync::queue::Inbox;
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::{SnapshotRecord, WalError, snap};
 
@@ -34,7 +34,6 @@ use crate::storage::committer_handle::{
 use crate::storage::log_thread::LogHandle;
 use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
 use crate::threads::part::{NextTurn, Part, earliest_deadline};
-use crate::threads::queue::Inbox;
 use crate::threads::stop::StopSignal;
 
 mod defrag_schedule;
@@ -176,7 +175,7 @@ impl Committer {
                 commit_due.get_or_insert(now + self.interval);
                 // The reported rows may already be committed. Clear the flag so that the applier
                 // reports the next ones, because it may be waiting for their commit.
-                commands.flags.is_limit_reported.store(false, Ordering::SeqCst);
+                *commands.flags.is_limit_reported.lock() = false;
                 if !self.limit.is_reached(&self.backend, &commands.flags) || self.space.is_db_full()
                 {
                     return CommitterStepOutcome::NothingCommitted;
@@ -270,8 +269,8 @@ impl Committer {
         move_bytes: u64,
     ) -> Result<usize, CommitterError> {
         // Clear the flags first, so that rows appended after the check notify the committer again.
-        commands.flags.is_pending_reported.store(false, Ordering::Release);
-        commands.flags.is_limit_reported.store(false, Ordering::Release);
+        *commands.flags.is_pending_reported.lock() = false;
+        *commands.flags.is_limit_reported.lock() = false;
         if self.backend.pending_ops() == 0 && move_bytes == 0 {
             return Ok(0);
         }

@@ -1,5 +1,6 @@
 //! The committer's command queue, and the handle through which other threads send commands.
 
+use std::mem::replace;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,13 +9,14 @@ use bytes::Bytes;
 use mainstay_backend::Backend;
 use mainstay_limits::memory::MemoryBudget;
 use mainstay_raft::ConfState;
+use mainstay_sync::queue::{Receiver, Sender, TrySendError, bounded};
 use mainstay_types::{Index, MemberId, Term};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::options::queue_allowance;
 use crate::peers::transport::DbExport;
 use crate::request::{RequestError, to_request_error};
-use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
 use crate::threads::queue_counter::QueueCounter;
 
 pub(super) type ReplySender = oneshot::Sender<Result<(), RequestError>>;
@@ -79,10 +81,10 @@ pub(crate) struct SnapshotRequest {
 #[derive(Default)]
 pub(super) struct CommitFlags {
     /// Whether the committer has been notified of pending rows since the last commit.
-    pub(super) is_pending_reported: AtomicBool,
+    pub(super) is_pending_reported: Mutex<bool>,
     /// Whether the committer has been notified that the batch limit is reached. One notification is
     /// enough, no matter how long the committer stays busy.
-    pub(super) is_limit_reported: AtomicBool,
+    pub(super) is_limit_reported: Mutex<bool>,
     /// Number of client commands in the queue.
     client_command_count: QueueCounter,
     is_compacting: AtomicBool,
@@ -125,9 +127,9 @@ impl CommitterHandle {
 
     /// Reports that rows are pending. Called by the applier after each batch; never blocks.
     pub(crate) fn report_pending_rows(&self, backend: &Backend) {
-        let mut needs_wakeup = !self.flags.is_pending_reported.swap(true, Ordering::AcqRel);
+        let mut needs_wakeup = !replace(&mut *self.flags.is_pending_reported.lock(), true);
         if self.limit.is_reached(backend, &self.flags) {
-            let was_limit_reported = self.flags.is_limit_reported.swap(true, Ordering::AcqRel);
+            let was_limit_reported = replace(&mut *self.flags.is_limit_reported.lock(), true);
             needs_wakeup |= !was_limit_reported;
         }
 

@@ -1,12 +1,9 @@
-//! Detects disk access where a slow disk would delay heartbeats or another part.
+//! Detects disk access under the Raft lock, where a slow disk would delay heartbeats.
 //!
 //! # Invariants
 //!
 //! - A thread that is running Raft makes no disk call. That includes closing a file, which frees
 //!   all its blocks if the file has been replaced. Debug builds and the simulator check this.
-//! - A turn that is [handing off](workers::begin_handoff) makes no disk call. It may close a file by
-//!   dropping a view, since the `free` thread releases the blocks of a replaced database. Debug
-//!   builds check this.
 
 use std::cell::Cell;
 use std::io;
@@ -14,8 +11,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
-
-use crate::threads::workers;
 
 const IS_ENABLED: bool = cfg!(any(debug_assertions, test, feature = "simulation"));
 
@@ -53,14 +48,6 @@ pub(crate) fn with_lock_check(disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
 }
 
 fn assert_disk_allowed(operation: &str) {
-    assert_outside_raft_lock(operation);
-    assert!(
-        !workers::is_handing_off() || std::thread::panicking(),
-        "no disk call may happen during a handoff: {operation}"
-    );
-}
-
-fn assert_outside_raft_lock(operation: &str) {
     // Unwinding may close files, and a second panic would abort the process.
     assert!(
         !is_running_raft() || std::thread::panicking(),
@@ -125,7 +112,7 @@ impl File for CheckedFile {
 
 impl Drop for CheckedFile {
     fn drop(&mut self) {
-        assert_outside_raft_lock("close");
+        assert_disk_allowed("close");
     }
 }
 

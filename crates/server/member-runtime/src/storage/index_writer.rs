@@ -11,12 +11,12 @@ use std::time::Duration;
 use mainstay_apply::{IndexCheckpoint, IndexCheckpointError};
 use mainstay_env::OpenMode;
 use mainstay_mvcc::{KeyIndex, View};
+use mainstay_sync::queue::{Inbox, Receiver};
 
 use crate::apply::handle::CheckpointSlot;
 use crate::hooks::Tunable;
 use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver};
 
 /// How often to check whether a key index checkpoint is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 
 use mainstay_raft::LogRead;
+use mainstay_sync::queue::{Inbox, Receiver};
 use mainstay_types::MemberId;
 use mainstay_wal::TailReader;
 
@@ -11,7 +12,6 @@ use crate::consensus::events::MemberEvent;
 use crate::hooks::Tunable;
 use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver};
 
 /// Size limit for the entries of one read, which are sent as one message.
 const READ_BYTES_MAX: u64 = 1 << 20;

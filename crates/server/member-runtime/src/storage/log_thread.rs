@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
 use mainstay_raft::WriteId;
+use mainstay_sync::queue::{Inbox, Receiver, Sender, bounded};
 use mainstay_types::Index;
 use mainstay_wal::{SnapshotRecord, WalError};
 use parking_lot::Mutex;
@@ -22,10 +23,8 @@ use parking_lot::Mutex;
 use crate::consensus::raft_lock::RaftLock;
 use crate::peers::transport::Transport;
 use crate::threads::part::{NextTurn, Part};
-use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::queue_counter::QueueCounter;
 use crate::threads::stop::StopSignal;
-use crate::threads::workers;
 use progress::SyncProgress;
 pub(crate) use write_checker::LogWriteChecker;
 use writer::PersistBatch;
@@ -205,19 +204,10 @@ impl LogWriteLoop {
         if self.batch.is_none() {
             self.fill_batch();
         }
-        let must_notify_raft = self.write_batch()?;
-        let has_disk_work =
-            self.postponed_command.is_some() || self.writer.segment_preallocation_time().is_some();
-        if !has_disk_work && self.commands.is_empty() {
-            workers::begin_handoff();
-        }
-        if must_notify_raft {
-            self.consensus.process_pending_work();
-        }
+        self.write_batch()?;
 
         match self.postponed_command {
             Some(LogCommand::Stop) => self.writer.sync_at_shutdown().map(|()| NextTurn::Never),
-            None if !has_disk_work => Ok(NextTurn::OnInput(None)),
             None if self.commands.is_empty() => {
                 // The next segment is prepared while the thread is idle.
                 self.writer.prepare_next_segment();
@@ -253,9 +243,8 @@ impl LogWriteLoop {
         }
     }
 
-    /// Makes the batch durable, and only then sends its messages. Returns whether the batch
-    /// contained a write that Raft is waiting for.
-    fn write_batch(&mut self) -> Result<bool, WalError> {
+    /// Makes the batch durable, and only then sends its messages and notifies Raft.
+    fn write_batch(&mut self) -> Result<(), WalError> {
         let log = &*self.log;
         if let Some(batch) = &mut self.batch {
             self.writer.save(batch)?;
@@ -267,7 +256,7 @@ impl LogWriteLoop {
         let Some(PersistBatch { then_send, last_write_id: Some(write_id), count, bytes, .. }) =
             self.batch.take()
         else {
-            return Ok(false);
+            return Ok(());
         };
         if !then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
@@ -278,7 +267,8 @@ impl LogWriteLoop {
         log.queued_count.subtract(count, Ordering::AcqRel);
         log.queued_bytes.subtract(bytes as usize, Ordering::Relaxed);
         log.progress.record_durable(count);
-        Ok(true)
+        self.consensus.process_pending_work();
+        Ok(())
     }
 }
 

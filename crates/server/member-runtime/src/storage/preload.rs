@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use mainstay_backend::bolt::PREFETCH_REGION_BYTES;
+use mainstay_sync::queue::{Receiver, RecvError};
 
 use crate::shared::Shared;
-use crate::threads::queue::{Receiver, RecvError};
 
 /// Reads as much of the database as fits into free memory, unless `stop` closes first.
 pub(crate) fn preload_db(shared: &Shared, stop: &Receiver<()>) {

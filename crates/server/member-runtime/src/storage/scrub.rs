@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use mainstay_backend::BackendError;
 use mainstay_backend::bolt::Error;
+use mainstay_sync::queue::{Receiver, RecvError};
 
 use crate::shared::Shared;
-use crate::threads::queue::{Receiver, RecvError};
 
 /// Number of bytes read between pauses.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -7,9 +7,14 @@
 
 use std::time::Duration;
 
-use crate::threads::queue::Inbox;
+use mainstay_env::Clock;
+use mainstay_env_os::heap;
+use mainstay_env_os::threads::has_group_panicked;
+use mainstay_sync::queue::Inbox;
 
-/// One of a member's state machines, driven by a worker thread or by the simulator.
+use crate::threads::watchdog::ThreadActivity;
+
+/// One of a member's state machines, driven by a dedicated thread or by the simulator.
 pub trait Part: Send {
     /// Does a bounded amount of the work that is queued or due.
     fn turn(&mut self) -> NextTurn;
@@ -35,6 +40,36 @@ pub enum NextTurn {
     At(Duration),
     /// Never, because the part has finished.
     Never,
+}
+
+/// Runs `part` on the calling thread until it finishes or all senders to its inbox are dropped.
+/// Progress is recorded in `activity` for the watchdog.
+///
+/// After a panic on any of the member's threads, its state may be inconsistent. The part then exits
+/// without finishing its work, as in a crash.
+pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&ThreadActivity>) {
+    let time_until = |time: Duration| time.saturating_sub(clock.now());
+    let _subscription = heap::wake_on_request(part.inbox().interrupter());
+    while !has_group_panicked() {
+        heap::collect_if_requested();
+        if let Some(activity) = activity {
+            activity.record_work_start(part.is_blocked());
+        }
+
+        match part.turn() {
+            NextTurn::Now => {}
+            NextTurn::OnInput(deadline) => {
+                if let Some(activity) = activity {
+                    activity.mark_idle_until(deadline);
+                }
+                if !part.inbox().wait(deadline.map(time_until)) {
+                    return;
+                }
+            }
+            NextTurn::At(time) => std::thread::sleep(time_until(time)),
+            NextTurn::Never => return,
+        }
+    }
 }
 
 /// Returns the earlier of two deadlines.

@@ -5,11 +5,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mainstay_env_os::{heap, threads};
+use mainstay_sync::queue::{Receiver, RecvError, Sender, bounded};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::request::RequestError;
-use crate::threads::queue::{Receiver, RecvError, Sender, bounded};
 
 /// How often an idle thread checks whether it should collect its heap.
 const HEAP_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -131,10 +131,9 @@ impl ReadPool {
     /// Makes the threads exit once they have run all queued jobs.
     pub(crate) fn stop(&self) {
         for _ in 0..self.thread_count {
-            // If the queue is closed, the threads have already exited.
-            let _ = self.queue.sender.send(PoolCommand::Stop);
+            self.queue.sender.force_send(PoolCommand::Stop);
         }
-        let _ = self.background_queue.sender.send(PoolCommand::Stop);
+        self.background_queue.sender.force_send(PoolCommand::Stop);
     }
 }
 

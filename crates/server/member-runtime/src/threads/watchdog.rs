@@ -63,12 +63,15 @@ fn saturating_millis(time: Duration) -> u64 {
 pub(crate) struct WatchedThreads(Mutex<Vec<Weak<ThreadActivity>>>);
 
 impl WatchedThreads {
-    /// Monitors a thread or part until the returned value is dropped.
-    pub(crate) fn register(&self, name: &str, wakeup_flag: Arc<AtomicBool>) -> Arc<ThreadActivity> {
+    /// Monitors the calling thread until the returned value is dropped.
+    pub(crate) fn register_current_thread(
+        &self,
+        wakeup_flag: Arc<AtomicBool>,
+    ) -> Arc<ThreadActivity> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let activity = Arc::new(ThreadActivity {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
-            name: name.to_owned(),
+            name: std::thread::current().name().unwrap_or("unnamed").to_owned(),
             progress_count: AtomicU64::new(0),
             work_due_at_ms: AtomicU64::new(0),
             wakeup_flag,
@@ -174,7 +177,9 @@ mod tests {
     use super::*;
 
     fn register_thread(name: &str) -> Arc<ThreadActivity> {
-        WatchedThreads::default().register(name, Arc::default())
+        let register = || WatchedThreads::default().register_current_thread(Arc::default());
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(register);
+        thread.expect("thread starts").join().expect("thread does not panic")
     }
 
     /// Takes one sample per second with a new watchdog, and returns the last result.

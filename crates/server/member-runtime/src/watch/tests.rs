@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
+use std::thread::JoinHandle;
 
 use mainstay_backend::KeyRow;
 use mainstay_limits::ClientLimits;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::history::{EventIter, HistoryView};
 use super::*;
-use crate::threads::workers::{PartHandle, WorkerPool};
+use crate::threads::part;
 
 const MIB: usize = 1 << 20;
 
@@ -166,15 +167,13 @@ impl WatchWorkers {
         }
     }
 
-    fn spawn_threads(self) -> [PartHandle; 2] {
+    fn spawn_threads(self) -> [JoinHandle<()>; 2] {
         [spawn_worker(Box::new(self.watch)), spawn_worker(Box::new(self.history))]
     }
 }
 
-fn spawn_worker(part: Box<dyn Part>) -> PartHandle {
-    WorkerPool::new(Arc::new(FrozenClock))
-        .spawn("watch", "watch", part, None)
-        .expect("thread starts")
+fn spawn_worker(mut part: Box<dyn Part>) -> JoinHandle<()> {
+    std::thread::spawn(move || part::run(&mut *part, &FrozenClock, None))
 }
 
 fn set_up_without_threads() -> (WatchFixture, WatchWorkers) {
@@ -253,7 +252,7 @@ fn slow_watch_stream_receives_all_events() {
     handle.stop();
     assert_eq!(next_response(&mut stream), None);
     for thread in threads {
-        thread.join();
+        thread.join().unwrap();
     }
     assert_eq!(next_response(&mut open_stream(&handle)), None, "opened after shutdown");
 }

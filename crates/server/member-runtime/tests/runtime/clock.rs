@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use mainstay_env::Clock;
 use mainstay_env_os::OsClock;
-use mainstay_env_os::threads::current_role;
 use mainstay_member_runtime::simulation::is_running_raft;
 
 /// The system clock plus an offset that tests can increase.
@@ -68,7 +67,10 @@ impl ControlledClock {
 impl Clock for ControlledClock {
     fn now(&self) -> Duration {
         let mut stall = self.stall.lock().expect("lock is not poisoned");
-        while !is_running_raft() && stall.thread_name.is_some_and(|name| name == current_role()) {
+        while !is_running_raft()
+            && stall.thread_name.is_some()
+            && stall.thread_name == std::thread::current().name()
+        {
             stall.is_blocked = true;
             stall = self.stall_changed.wait(stall).expect("lock is not poisoned");
         }

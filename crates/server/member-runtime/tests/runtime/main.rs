@@ -12,4 +12,3 @@ mod single_member;
 mod stalls;
 mod stepped;
 mod support;
-mod workers;

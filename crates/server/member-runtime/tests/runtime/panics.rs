@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use mainstay_env::Clock;
-use mainstay_env_os::threads::{ThreadGroup, current_role};
+use mainstay_env_os::threads::ThreadGroup;
 use mainstay_env_os::{OsClock, OsDisk};
 use mainstay_member_runtime::{MemberRuntime, RequestField, RuntimeOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -22,7 +22,7 @@ struct PanickingClock {
 
 impl Clock for PanickingClock {
     fn now(&self) -> Duration {
-        if current_role() == self.thread_name {
+        if std::thread::current().name() == Some(self.thread_name) {
             assert!(self.remaining_reads.fetch_sub(1, Ordering::Relaxed) != 0, "injected");
         }
         self.clock.now()

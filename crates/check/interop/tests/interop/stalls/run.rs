@@ -8,19 +8,14 @@ use mainstay_interop::cluster::ProcessCluster;
 use mainstay_interop::load::{Load, ResponseKind};
 use mainstay_interop::signal::{self, Signal};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::TIMEOUT;
 use mainstay_types::SplitMix64;
 
-use super::suspend::{POOLED_PARTS, ThreadSuspension, TurnPosition, list_threads, list_workers};
+use super::suspend::{ThreadSuspension, list_threads};
 use crate::disk_slow::put_request;
 
 /// The threads that are usually suspended. One time in four, any thread may be chosen instead.
 const BUSY_THREADS: [&str; 9] =
     ["apply", "apply", "log", "committer", "watch", "consensus", "peer", "shard-0", "background"];
-/// How long a random suspension waits for a turn. Other faults may keep the part idle.
-const RANDOM_TURN_TIMEOUT: Duration = Duration::from_millis(300);
-/// More than the stops at system calls in a typical turn.
-const SKIPPED_STOPS_MAX: usize = 10;
 /// Limit on a member's peak memory, several times what this workload needs.
 const MAX_MEMORY_KIB: u64 = 256 << 10;
 
@@ -90,38 +85,6 @@ impl StallRun {
         candidates[self.rng.index(candidates.len())].clone()
     }
 
-    /// Suspends a part of a member that is receiving writes, and has no suspended thread.
-    pub(super) fn suspend_part(&mut self, member_index: usize, part: &str, duration: Duration) {
-        if !POOLED_PARTS.contains(&part) {
-            assert!(self.suspend_thread(member_index, part, duration), "failed to suspend {part}");
-            return;
-        }
-
-        let pid = self.cluster.nodes[member_index].pid().expect("the member is running");
-        let position = TurnPosition { part: part.to_owned(), skipped_stops: 0, timeout: TIMEOUT };
-        let suspension = ThreadSuspension::start_in_turn(pid, position, duration)
-            .unwrap_or_else(|error| panic!("{part}: {error}; this needs a debug build of etcd"));
-        self.record_suspension(member_index, part, duration, suspension);
-    }
-
-    /// Suspends one of the [`POOLED_PARTS`] at a random system call. If it has no work, suspends a
-    /// random worker instead.
-    fn suspend_in_random_turn(&mut self, member_index: usize, part: &str, duration: Duration) {
-        let skipped_stops = self.rng.index(SKIPPED_STOPS_MAX);
-        let worker_index = self.rng.index(POOLED_PARTS.len());
-        let Some(pid) = self.cluster.nodes[member_index].pid() else { return };
-
-        let position =
-            TurnPosition { part: part.to_owned(), skipped_stops, timeout: RANDOM_TURN_TIMEOUT };
-        if let Ok(suspension) = ThreadSuspension::start_in_turn(pid, position, duration) {
-            self.record_suspension(member_index, part, duration, suspension);
-        } else if let Some(worker) = list_workers(pid).get(worker_index)
-            && let Ok(suspension) = ThreadSuspension::start(*worker, duration)
-        {
-            self.record_suspension(member_index, "a worker", duration, suspension);
-        }
-    }
-
     /// Suspends the member's thread `name`. Returns false if it is missing or already suspended.
     pub(super) fn suspend_thread(
         &mut self,
@@ -135,21 +98,12 @@ impl StallRun {
         else {
             return false;
         };
-        self.record_suspension(member_index, name, duration, suspension);
-        true
-    }
 
-    fn record_suspension(
-        &mut self,
-        member_index: usize,
-        name: &str,
-        duration: Duration,
-        suspension: ThreadSuspension,
-    ) {
         self.log_step(&format!("suspend {name} of m{} for {duration:?}", member_index + 1));
         self.suspensions.push((member_index, suspension));
         self.count_steps("suspensions", 1);
         self.load.request_large_write();
+        true
     }
 
     /// Suspends one to three random threads of random members, each for up to `max_duration`.
@@ -168,16 +122,11 @@ impl StallRun {
                 self.cluster.nodes[member_index].pid().map(list_threads).unwrap_or_default();
             let arbitrary_thread =
                 threads.get(random_number % threads.len().max(1)).filter(|_| random_number < 250);
-
-            if let Some((name, thread)) = arbitrary_thread {
-                if let Ok(suspension) = ThreadSuspension::start(*thread, duration) {
-                    self.record_suspension(member_index, name, duration, suspension);
-                }
-            } else if POOLED_PARTS.contains(&busy_thread) {
-                self.suspend_in_random_turn(member_index, busy_thread, duration);
-            } else {
-                self.suspend_thread(member_index, busy_thread, duration);
-            }
+            self.suspend_thread(
+                member_index,
+                arbitrary_thread.map_or(busy_thread, |(name, _)| name),
+                duration,
+            );
         }
     }
 

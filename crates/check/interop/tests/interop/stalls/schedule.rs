@@ -92,7 +92,10 @@ impl StallSchedule {
         run.join(learner);
         self.inject_random_faults(run);
 
-        run.suspend_part(voter, "apply", 2 * self.max_suspension);
+        assert!(
+            run.suspend_thread(voter, "apply", 2 * self.max_suspension),
+            "failed to suspend apply"
+        );
         // Give the learner time to apply entries that the voter has not applied.
         std::thread::sleep(self.max_suspension / 2);
         run.promote(voter, learner);
@@ -178,7 +181,7 @@ impl StallSchedule {
             run.cluster.nodes[lagging_member].log().matches("saved a snapshot from").count()
         };
         let snapshots_before = count_snapshots(run);
-        run.suspend_part(lagging_member, "apply", TIMEOUT);
+        assert!(run.suspend_thread(lagging_member, "apply", TIMEOUT), "failed to suspend apply");
 
         // A full apply queue would block Raft before the snapshot arrives.
         run.load.set_writes_paused(true);
@@ -267,7 +270,10 @@ fn check_leases_survive_suspension(run: &mut StallRun, thread: &str) {
                 }),
             )
         });
-    run.suspend_part(stalled_member, thread, LONG_SUSPENSION);
+    assert!(
+        run.suspend_thread(stalled_member, thread, LONG_SUSPENSION),
+        "a member has a thread {thread}"
+    );
     run.wait_for_threads_to_resume();
 
     // A revocation may have waited for the suspended thread, so only a later renewal shows the

@@ -38,7 +38,7 @@ fn snapshot_install_announces_auth_change_before_new_keys_are_visible() {
         let _read_guard = auth_changes.borrow();
         scope.spawn(|| published.publish_snapshot(&snapshot_state));
         mainstay_testing::until("the publisher to block", || {
-            published.snapshot_lock.is_locked() || is_published()
+            published.auth.is_changing() || is_published()
         });
         assert!(!is_published());
     });

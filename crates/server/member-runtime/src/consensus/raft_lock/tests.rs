@@ -6,15 +6,14 @@ use std::thread;
 
 use mainstay_env_os::OsClock;
 use mainstay_env_os::threads::catch_panic;
+use mainstay_sync::queue::{Receiver, bounded};
 use mainstay_testing::TIMEOUT;
 use mainstay_types::MemberId;
 use parking_lot::{Condvar, Mutex};
 
 use super::{CommandProcessor, ConsensusLoop, RaftLock};
 use crate::consensus::command::{Command, LoopControl};
-use crate::threads::part::NextTurn;
-use crate::threads::queue::{Receiver, bounded};
-use crate::threads::workers::WorkerPool;
+use crate::threads::part::{self, NextTurn};
 
 /// Records which commands were processed, and where. It outlives the [`CommandCounter`].
 #[derive(Default)]
@@ -120,14 +119,12 @@ fn run_with_command_counter(
         is_stopping: false,
     }));
 
-    let consensus_loop = Box::new(ConsensusLoop { raft_lock: Arc::clone(&raft_lock), commands });
-    let pool = WorkerPool::new(Arc::new(OsClock::new()));
-    let part = pool.spawn("consensus", "consensus", consensus_loop, None).expect("thread starts");
-
-    let stop_guard = StopGuard(&raft_lock);
-    test(&raft_lock, &recorder);
-    drop(stop_guard);
-    part.join();
+    let mut consensus_loop = ConsensusLoop { raft_lock: Arc::clone(&raft_lock), commands };
+    thread::scope(|scope| {
+        scope.spawn(|| catch_panic(|| part::run(&mut consensus_loop, &OsClock::new(), None)));
+        let _stop_guard = StopGuard(&raft_lock);
+        test(&raft_lock, &recorder);
+    });
     std::mem::take(&mut *recorder.state.lock())
 }
 
