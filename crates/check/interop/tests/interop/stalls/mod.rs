@@ -20,7 +20,7 @@ use mainstay_client::ClientCredentials;
 use mainstay_interop::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_interop::load::{KEY_PREFIX, Load, LoadOptions, ResponseKind};
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, UpstreamVersion};
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_testing::{TIMEOUT, until, until_some};
 
@@ -112,10 +112,7 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
     require_ptrace(&cluster);
 
     let mut options = LoadOptions::overlapping(seed);
-    // Mainstay refuses etcd 3.5.16 as a peer while authentication is on.
-    if !schedule.is_mixed {
-        options.client.credentials = Some(enable_authentication(&mut cluster));
-    }
+    options.client.credentials = Some(enable_authentication(&mut cluster));
     let mut run = StallRun::new(cluster, Load::new(options), seed);
     schedule.run(&mut run);
 
@@ -154,12 +151,14 @@ fn initial_cluster_spec(key_dir: &TestDirectory) -> ClusterSpec {
     let key_path = key_dir.path().join("key");
     std::fs::write(&key_path, "k".repeat(64)).expect("the file is writable");
     ClusterSpec::new("stalls", &[EtcdKind::Mainstay])
+        // Mainstay refuses some older versions as peers while authentication is enabled.
+        .with_upstream(UpstreamVersion::default())
         .with_short_logs()
         // This check would reject membership changes for five seconds after each new connection.
         .flag("--strict-reconfig-check=false")
         .mainstay_flag("--max-learners=2")
-        .mainstay_flag("--bcrypt-cost=4")
-        .mainstay_flag(&format!(
+        .flag("--bcrypt-cost=4")
+        .flag(&format!(
             "--auth-token=jwt,sign-method=HS256,ttl=24h,priv-key={}",
             key_path.display()
         ))
