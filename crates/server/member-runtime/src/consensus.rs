@@ -37,7 +37,7 @@ use mainstay_failpoints::fail_point;
 use mainstay_raft::{Entry, RaftNodeStatus, StepError};
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_sync::queue::Receiver;
-use mainstay_types::{Index, MemberId};
+use mainstay_types::MemberId;
 
 use crate::hooks::SafetyStep;
 use crate::options::queue_allowance;
@@ -85,8 +85,6 @@ pub(crate) struct Consensus {
 
     /// Database copies for the snapshot messages that Raft is about to send, by follower.
     outgoing_snapshots: BTreeMap<MemberId, Arc<dyn DbCopy>>,
-    /// Commit index at which this member was first seen to be the leader and only member.
-    only_member_since: Option<Index>,
     /// Whether Raft was last skipped because the log thread's queue was full.
     was_log_queue_full: bool,
     is_stopping: bool,
@@ -112,7 +110,6 @@ impl Consensus {
             auth_barrier: AuthBarrier::default(),
             leadership_log: LeadershipLog::default(),
             outgoing_snapshots: BTreeMap::new(),
-            only_member_since: None,
             was_log_queue_full: false,
             is_stopping: false,
             shared,
@@ -403,20 +400,11 @@ impl Consensus {
     fn publish_status(&mut self, status: &RaftNodeStatus) {
         self.leadership_log.log_role(&self.shared, status.role, status.term);
 
-        // The view of a cluster's only member is linearizable once it includes everything committed
-        // earlier: the log replayed at startup, and anything that a removed member may have
-        // applied. This does not hold with a learner, which may apply entries first, even its own
-        // promotion.
         let is_lone_leader = self.raft_node.is_lone_leader();
-        let mut is_only_member = self.raft_node.is_only_member();
+        let mut is_view_linearizable = self.raft_node.can_read_locally();
         if self.has_planted_bug(SafetyStep::CountLearners) {
-            is_only_member = is_lone_leader;
+            is_view_linearizable |= is_lone_leader && !self.raft_node.is_only_member();
         }
-        self.only_member_since =
-            is_only_member.then(|| self.only_member_since.unwrap_or(status.commit));
-        let is_view_linearizable = self
-            .only_member_since
-            .is_some_and(|index| self.apply_progress.applied_index() >= index);
         self.shared.status.publish(&StatusUpdate {
             term: status.term,
             leader: status.leader,
