@@ -61,8 +61,6 @@ use timers::{TickTimer, WritePauseTimer};
 
 /// Maximum number of commands processed per batch. A single WAL write covers all of them.
 const COMMANDS_PER_BATCH_MAX: usize = 4096;
-/// Number of queued WAL writes at which other threads leave Raft to the consensus thread.
-const QUEUED_WRITES_MAX: usize = 256;
 /// How often to check whether the log thread's full queue has drained.
 const FULL_LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -435,7 +433,7 @@ impl CommandProcessor for Consensus {
     }
 
     fn has_capacity(&self) -> bool {
-        self.shared.log.queued_count() < QUEUED_WRITES_MAX && !self.is_log_queue_full()
+        !self.is_log_queue_full()
     }
 
     /// Waits until the log has persisted everything sent to it, and executes the resulting effects.

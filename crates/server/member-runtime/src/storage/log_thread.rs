@@ -30,8 +30,8 @@ pub(crate) use write_checker::LogWriteChecker;
 use writer::PersistBatch;
 pub(crate) use writer::{LogStorage, LogWriter, PersistRequest, warn_about_slow_sync};
 
-/// Maximum number of queued writes. Raft pauses while the queue is full.
-const QUEUE_MAX: usize = 4096;
+/// Number of messages waiting for a write at which Raft pauses. Entries are limited in bytes.
+const QUEUED_MESSAGES_MAX: usize = 4096;
 /// Delay before a write to a full disk is retried.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -51,8 +51,8 @@ pub(crate) struct LogHandle {
 
 /// State that the log thread shares with its handles.
 struct SharedLogState {
-    /// Number of writes that are queued but not yet durable.
-    queued_count: QueueCounter,
+    /// Number of messages that wait for the queued writes.
+    queued_messages: QueueCounter,
     queued_bytes: QueueCounter,
     progress: Arc<SyncProgress>,
     /// Index of the oldest entry that a follower needs, or `u64::MAX`.
@@ -64,17 +64,28 @@ struct SharedLogState {
 }
 
 impl LogHandle {
+    fn new(
+        progress: Arc<SyncProgress>,
+        oldest_needed_index: Arc<AtomicU64>,
+    ) -> (LogHandle, Receiver<LogCommand>) {
+        let (commands, receiver) = bounded(QUEUED_MESSAGES_MAX);
+        let log = Arc::new(SharedLogState {
+            progress,
+            oldest_needed_index,
+            queued_messages: QueueCounter::new(0),
+            queued_bytes: QueueCounter::new(0),
+            persisted_write_id: Mutex::new(None),
+            is_stopping: AtomicBool::new(false),
+        });
+        (LogHandle { commands, log }, receiver)
+    }
+
     /// Queues a write.
     pub(crate) fn persist(&self, persist: PersistRequest) {
-        self.log.queued_count.add(1, Ordering::AcqRel);
+        self.log.queued_messages.add(persist.then_send.len(), Ordering::Relaxed);
         self.log.queued_bytes.add(persist.max_encoded_len() as usize, Ordering::Relaxed);
         self.log.progress.record_submitted();
         self.commands.force_send(LogCommand::Persist(persist));
-    }
-
-    /// Returns the number of writes that are queued but not yet durable.
-    pub(crate) fn queued_count(&self) -> usize {
-        self.log.queued_count.load(Ordering::Acquire)
     }
 
     /// Returns an upper bound on the total size of the queued writes.
@@ -82,9 +93,14 @@ impl LogHandle {
         self.log.queued_bytes.load(Ordering::Relaxed) as u64
     }
 
-    /// Returns whether the queue holds too many writes, or more than `bytes_max` bytes.
+    /// Returns whether the queue holds too many messages, or more than `bytes_max` bytes.
+    ///
+    /// The number of writes does not count. A leader with a stalled disk may queue one for each
+    /// request, and must keep running Raft in order to transfer its leadership.
     pub(crate) fn is_full(&self, bytes_max: u64) -> bool {
-        (self.queued_count() >= QUEUE_MAX || self.queued_bytes() > bytes_max) && !self.has_exited()
+        let message_count = self.log.queued_messages.load(Ordering::Relaxed);
+        (message_count >= QUEUED_MESSAGES_MAX || self.queued_bytes() > bytes_max)
+            && !self.has_exited()
     }
 
     /// Returns whether the log thread has exited.
@@ -174,23 +190,14 @@ impl LogWriteLoop {
         consensus: Arc<RaftLock>,
         transport: Arc<dyn Transport>,
     ) -> (LogHandle, LogWriteLoop) {
-        let (sender, commands) = bounded(QUEUE_MAX);
-        let log = Arc::new(SharedLogState {
-            progress: Arc::clone(&writer.progress),
-            oldest_needed_index: Arc::clone(&writer.oldest_needed_index),
-            queued_count: QueueCounter::new(0),
-            queued_bytes: QueueCounter::new(0),
-            persisted_write_id: Mutex::new(None),
-            is_stopping: AtomicBool::new(false),
-        });
-
-        let handle = LogHandle { commands: sender, log: Arc::clone(&log) };
+        let (handle, commands) =
+            LogHandle::new(Arc::clone(&writer.progress), Arc::clone(&writer.oldest_needed_index));
         let part = LogWriteLoop {
             writer,
             checker,
             stop,
             transport,
-            log,
+            log: Arc::clone(&handle.log),
             commands,
             consensus,
             batch: None,
@@ -258,13 +265,13 @@ impl LogWriteLoop {
         else {
             return Ok(());
         };
+        log.queued_messages.subtract(then_send.len(), Ordering::Relaxed);
         if !then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
             self.transport.send(then_send);
         }
 
         *log.persisted_write_id.lock() = Some(write_id);
-        log.queued_count.subtract(count, Ordering::AcqRel);
         log.queued_bytes.subtract(bytes as usize, Ordering::Relaxed);
         log.progress.record_durable(count);
         self.consensus.process_pending_work();
