@@ -26,8 +26,7 @@ use crate::preflight::DataDirLock;
 use crate::startup_log::{self, BoundUrls};
 use crate::{audit, auto_tls, insight, preflight, tokens};
 
-/// How long in-flight requests may take to finish during a shutdown. Unless large responses are
-/// still being sent, the whole shutdown should take less than 1.5 seconds.
+/// How long in-flight requests may take to finish during a shutdown. Large responses get longer.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// How long a removed member keeps running to send its last messages, as in upstream etcd.
@@ -296,7 +295,8 @@ impl MemberControl {
         if !was_leader_with_peers {
             startup_log::log_skipped_transfer(handle);
         }
-        let transfer = tokio::time::timeout(DRAIN_TIMEOUT, handle.transfer_leadership());
+        let transfer =
+            tokio::time::timeout(handle.transfer_timeout(), handle.transfer_leadership());
         if let Ok(Err(error)) = transfer.await {
             tracing::warn!(%error, "leadership transfer failed");
         }

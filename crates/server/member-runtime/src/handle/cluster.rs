@@ -26,10 +26,10 @@ use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 use crate::storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 use crate::threads::stop::StopReason;
 
-/// The longest time for which a leadership transfer delays a removal. etcdctl waits for 5 seconds.
-const TRANSFER_BEFORE_REMOVAL_MAX: Duration = Duration::from_secs(3);
-/// How long a leader waits to learn which followers can store an entry. A shutdown allows 800 ms for
-/// the whole transfer.
+/// The longest time for which a leadership transfer delays a shutdown or removal. etcdctl waits
+/// for 5 seconds.
+const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_secs(3);
+/// How long a leader waits to learn which followers can store an entry.
 const SUCCESSOR_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl MemberHandle {
@@ -235,9 +235,8 @@ impl MemberHandle {
     /// Fails in the same cases as [`MemberHandle::change_membership`].
     pub async fn remove_member(&self, id: MemberId) -> Result<Vec<Member>, RequestError> {
         if self.raft_status().leader == id {
-            // The successor needs up to one election timeout to catch up, and one to be elected.
-            let timeout = TRANSFER_BEFORE_REMOVAL_MAX.min(2 * self.shared.options.election_timeout);
-            let result = tokio::time::timeout(timeout, self.replace_leader(id)).await;
+            let result =
+                tokio::time::timeout(self.transfer_timeout(), self.replace_leader(id)).await;
             if let Err(error) = result.unwrap_or(Err(RequestError::LeaderTransferTimeout)) {
                 tracing::warn!(%error, "leadership transfer failed");
                 if self.is_leader() {
@@ -256,6 +255,12 @@ impl MemberHandle {
             }
             result = self.change_membership(&change) => result,
         }
+    }
+
+    /// Returns how long a shutdown or removal waits for a new leader.
+    pub fn transfer_timeout(&self) -> Duration {
+        // The successor needs up to one election timeout to catch up, and one to be elected.
+        TRANSFER_TIMEOUT_MAX.min(2 * self.shared.options.election_timeout)
     }
 
     /// Moves the leadership away from `leader`, which may run upstream etcd.
