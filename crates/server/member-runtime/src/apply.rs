@@ -367,7 +367,7 @@ impl Applier {
     /// Passes the effects of an entry on to the other parts of the member.
     fn apply_effects(&mut self, effects: EntryEffects) {
         let shared = &*self.shared;
-        if effects.first_of_term {
+        if effects.is_empty_entry {
             // On a new leader, leases start counting down with the first entry of its term.
             let extension = shared.options.election_timeout;
             shared.leases.promote(

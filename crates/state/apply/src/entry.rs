@@ -36,8 +36,8 @@ pub struct DecodedEntry {
 /// The command in a log entry.
 #[derive(Debug)]
 pub enum EntryCommand {
-    /// The first entry of a leader's term, which changes no data.
-    FirstOfTerm,
+    /// An entry without data, such as the first one of a leader's term.
+    Empty,
     /// A membership change.
     ConfChange {
         /// The type of change to pass to Raft.
@@ -83,7 +83,7 @@ pub fn decode(entry: &Entry) -> Result<DecodedEntry, FatalApplyError> {
     let to_fatal_error = |reason| FatalApplyError { index: entry.index, reason };
     let (origin, command) = match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => {
-            (RequestOrigin::default(), EntryCommand::FirstOfTerm)
+            (RequestOrigin::default(), EntryCommand::Empty)
         }
         EntryKind::Normal => {
             let (origin, request) = decode_request(&entry.data).map_err(to_fatal_error)?;

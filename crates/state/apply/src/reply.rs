@@ -152,9 +152,9 @@ pub struct AppliedEntry {
 /// The less common effects of an entry, which the runtime must act on.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EntryEffects {
-    /// Whether the entry is the first of a leader's term. If this member is the leader, it starts
-    /// its lease timer and retries pending reads.
-    pub first_of_term: bool,
+    /// Whether the entry has no data. A leader starts its lease timer at the first such entry of
+    /// its term.
+    pub is_empty_entry: bool,
     /// The effect of a configuration change.
     pub conf_change: Option<Box<ConfChangeEffect>>,
     /// Whether the members, the cluster version or the downgrade job changed.

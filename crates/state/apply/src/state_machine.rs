@@ -181,8 +181,8 @@ impl StateMachine {
         }
 
         let result = match decoded_entry.command {
-            EntryCommand::FirstOfTerm => {
-                context.effects.first_of_term = true;
+            EntryCommand::Empty => {
+                context.effects.is_empty_entry = true;
                 self.update_storage_version(&mut context);
                 Ok(ApplyReply::Done)
             }

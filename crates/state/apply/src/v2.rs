@@ -140,7 +140,7 @@ impl StateMachine {
             EntryCommand::Request(Request::ClusterVersionSet(version)) => {
                 membership.set_version(version);
             }
-            EntryCommand::Request(_) | EntryCommand::FirstOfTerm => {}
+            EntryCommand::Request(_) | EntryCommand::Empty => {}
         }
         Ok(())
     }

@@ -62,7 +62,7 @@ fn decode_returns_request_id_user_and_command() {
     assert!(matches!(decoded_entry.command, EntryCommand::Request(Request::Txn(_))));
 
     let decoded_entry = decode(&normal_entry(Bytes::new())).unwrap();
-    assert!(matches!(decoded_entry.command, EntryCommand::FirstOfTerm));
+    assert!(matches!(decoded_entry.command, EntryCommand::Empty));
 }
 
 #[test]

@@ -137,7 +137,7 @@ fn test_member(id: u64, is_learner: bool) -> Member {
 #[test]
 fn applied_index_advances_for_every_entry_and_survives_restart() {
     let mut fixture = StateMachineFixture::new();
-    assert!(fixture.apply_entry(EntryKind::Normal, Vec::new()).effects.first_of_term);
+    assert!(fixture.apply_entry(EntryKind::Normal, Vec::new()).effects.is_empty_entry);
     assert_eq!(header_revision(&fixture.put_key("a", 0)), 2);
     assert_eq!(fixture.put_key("b", 77), Err(ApplyError::LeaseNotFound));
     assert_eq!(fixture.state_machine.last_applied(), (Index(3), Term(2)));
