@@ -62,6 +62,9 @@ impl<T> DerefMut for MutexGuard<'_, T> {
 
 pub(crate) struct Condvar(loom::sync::Condvar);
 
+/// The result of a timed wait, whose timeout never expires in the model.
+pub(crate) struct NotTimedOut;
+
 impl Condvar {
     pub(crate) fn new() -> Condvar {
         Condvar(loom::sync::Condvar::new())
@@ -72,8 +75,13 @@ impl Condvar {
         guard.0 = Some(self.0.wait(loom_guard).expect("no thread has panicked"));
     }
 
-    pub(crate) fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, _timeout: Duration) {
+    pub(crate) fn wait_for<T>(
+        &self,
+        guard: &mut MutexGuard<'_, T>,
+        _timeout: Duration,
+    ) -> NotTimedOut {
         self.wait(guard);
+        NotTimedOut
     }
 
     pub(crate) fn wait_while_for<T>(
