@@ -169,7 +169,15 @@ func (r *scenarioRun) checkHistory() validate.RobustnessResult {
 	require.NoError(r.t, err)
 
 	config := validate.Config{ExpectRevisionUnique: r.scenario.Traffic.ExpectUniqueRevision()}
-	return validate.ValidateAndReturnVisualize(r.logger, config, r.history, walRequests, searchTimeout)
+	result := validate.ValidateAndReturnVisualize(r.logger, config, r.history, walRequests, searchTimeout)
+	if !hasSearchTimedOut(result) {
+		return result
+	}
+
+	r.t.Logf("SUMMARY: %s: repeated the search with the order of the WAL", r.t.Name())
+	history, err := delayFailedWrites(r.history, walRequests)
+	require.NoError(r.t, err)
+	return validate.ValidateAndReturnVisualize(r.logger, config, history, walRequests, searchTimeout)
 }
 
 // collectLogs keeps the logs of the running processes, which the cluster forgets when they exit.

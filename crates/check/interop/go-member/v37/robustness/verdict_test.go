@@ -30,7 +30,7 @@ func (o observations) verdict() error {
 	switch {
 	case search.Status == validate.Failure && search.Message == "illegal":
 		return errNotLinearizable
-	case search.Status == validate.Timeout || search.Status == validate.DeadlineExceeded:
+	case hasSearchTimedOut(o.checks):
 		return fmt.Errorf("%w: the search for a linearization timed out", errNoVerdict)
 	case o.checks.Error() != nil:
 		return fmt.Errorf("%w: %w", errCheckFailed, o.checks.Error())
@@ -43,6 +43,11 @@ func (o observations) verdict() error {
 	default:
 		return nil
 	}
+}
+
+func hasSearchTimedOut(checks validate.RobustnessResult) bool {
+	status := checks.Linearization.Status
+	return status == validate.Timeout || status == validate.DeadlineExceeded
 }
 
 func TestWeakRunHasNoVerdictUnlessItFindsViolation(t *testing.T) {
