@@ -92,10 +92,11 @@ impl StallSchedule {
         run.join(learner);
         self.inject_random_faults(run);
 
-        assert!(
-            run.suspend_thread(voter, "apply", 2 * self.max_suspension),
-            "failed to suspend apply"
-        );
+        // The previous cycle may have left an upstream voter, whose threads have no names.
+        if run.cluster.nodes[voter].kind == EtcdKind::Mainstay {
+            let is_suspended = run.suspend_thread(voter, "apply", 2 * self.max_suspension);
+            assert!(is_suspended, "failed to suspend apply");
+        }
         // Give the learner time to apply entries that the voter has not applied.
         std::thread::sleep(self.max_suspension / 2);
         run.promote(voter, learner);
