@@ -101,8 +101,8 @@ pub async fn run_until_revoked<T>(
         if state.is_cancelled {
             return Poll::Ready(None);
         }
-        // A task has only one waker, so register it once.
-        state.waker.get_or_insert_with(|| cx.waker().clone());
+        // A connection moves to another task after its handshake.
+        state.waker = Some(cx.waker().clone());
         drop(state);
 
         connection.as_mut().poll(cx).map(Some)
