@@ -30,7 +30,9 @@ pub(crate) struct FaultyLog;
 impl FaultyLog {
     pub(crate) fn install() {
         static ONCE: Once = Once::new();
-        ONCE.call_once(|| tracing_subscriber::fmt().with_writer(|| FaultyLog).init());
+        ONCE.call_once(|| {
+            tracing_subscriber::fmt().with_ansi(false).with_writer(|| FaultyLog).init()
+        });
     }
 }
 
