@@ -24,7 +24,7 @@ pub use etcd_kind::{EtcdKind, UpstreamVersion};
 pub use kubelet::{FakeKubelet, write_executable_script};
 pub use mainstay_testing::TestDirectory;
 pub use mainstay_testing::free_ports;
-pub use mainstay_testing::workspace_binaries::mainstay_binary;
+pub use mainstay_testing::workspace_binaries::{development_binary, mainstay_binary};
 pub use mainstay_testing::{
     UPSTREAM_TEST_VERSION, UpstreamBinary, require_tool, require_upstream_binary, signal,
     unshare_command,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, http};
 
 use crate::load::{Load, LoadReport};
-use crate::{EtcdKind, UpstreamVersion, secrets};
+use crate::{EtcdKind, UpstreamVersion, development_binary, secrets};
 
 /// Describes how to launch a standalone member.
 #[derive(Clone, Debug)]
@@ -17,6 +17,8 @@ pub struct LaunchSpec {
     pub kind: EtcdKind,
     /// The version to run if `kind` is upstream etcd.
     pub upstream_version: UpstreamVersion,
+    /// Whether Mainstay runs from [`development_binary`].
+    pub uses_development_binary: bool,
     /// Data directory, passed as `--data-dir`.
     pub data_dir: PathBuf,
     /// The client port and the peer port; see [`mainstay_testing::free_ports`].
@@ -33,6 +35,7 @@ impl LaunchSpec {
         LaunchSpec {
             kind,
             upstream_version: UpstreamVersion::from_env(),
+            uses_development_binary: false,
             data_dir: data_dir.to_owned(),
             ports: mainstay_testing::free_ports(),
             flags: Vec::new(),
@@ -44,6 +47,13 @@ impl LaunchSpec {
     #[must_use]
     pub fn with_upstream(mut self, version: UpstreamVersion) -> LaunchSpec {
         self.upstream_version = version;
+        self
+    }
+
+    /// Runs Mainstay from [`development_binary`], regardless of `MAINSTAY_OURS`.
+    #[must_use]
+    pub fn with_development_binary(mut self) -> LaunchSpec {
+        self.uses_development_binary = true;
         self
     }
 
@@ -70,7 +80,13 @@ impl LaunchSpec {
 
     /// Builds the command without running it.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(self.kind.binary_for(self.upstream_version));
+        let binary = if self.kind == EtcdKind::Mainstay && self.uses_development_binary {
+            development_binary("etcd")
+        } else {
+            self.kind.binary_for(self.upstream_version)
+        };
+
+        let mut command = Command::new(binary);
         command
             .args(MemberFlags::loopback("m1", &self.data_dir, self.ports).to_single_member_args())
             .args(&self.flags)

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
+/// Environment variable that names a directory with the binaries to test.
+const BINARIES_VARIABLE: &str = "MAINSTAY_OURS";
+
 /// Returns the path of the binary `name`, after building it if it is out of date.
 ///
 /// If `MAINSTAY_OURS` names a directory, the binary is taken from there and nothing is built.
@@ -12,13 +15,25 @@ use std::sync::LazyLock;
 /// # Panics
 /// Panics if the build fails.
 pub fn mainstay_binary(name: &str) -> PathBuf {
-    static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
-        if let Some(directory) = std::env::var_os("MAINSTAY_OURS") {
-            return directory.into();
-        }
+    match std::env::var_os(BINARIES_VARIABLE) {
+        Some(directory) => PathBuf::from(directory).join(name),
+        None => development_binary(name),
+    }
+}
 
+/// Returns the path of the binary `name` in the test's own build directory.
+///
+/// This is for tests that need what a release lacks: `xtask`, failpoints, injected panics or dynamic
+/// linking. If `MAINSTAY_OURS` is set, nothing is built, because `.ci/test` has done that.
+///
+/// # Panics
+/// Panics if the build fails.
+pub fn development_binary(name: &str) -> PathBuf {
+    static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
         let directory = build_directory().expect("the path of the test binary is known");
-        build_binaries(&directory).expect("Mainstay's binaries should build");
+        if std::env::var_os(BINARIES_VARIABLE).is_none() {
+            build_binaries(&directory).expect("Mainstay's binaries should build");
+        }
         directory
     });
     DIRECTORY.join(name)

@@ -41,7 +41,8 @@ impl FailpointsMember {
     /// Starts a member with `GOFAIL_FAILPOINTS` set to `failpoints`, and waits until it is healthy.
     fn start(directory: &Path, name: &str, failpoints: &str, flags: &[String]) -> FailpointsMember {
         let failpoints_port = free_ports().client;
-        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")));
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")))
+            .with_development_binary();
         let MemberPorts { client: client_port, peer: peer_port } = spec.ports;
 
         let mut command = spec.command();
@@ -57,10 +58,7 @@ impl FailpointsMember {
 
     /// Sends a request to the failpoint HTTP API, and returns the status and body.
     fn failpoints_request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
-        http_request(self.failpoints_port, method, path, body).expect(
-            "the failpoint API responds; binaries in MAINSTAY_OURS must be built with \
-             `--features mainstay-etcd/failpoints`",
-        )
+        http_request(self.failpoints_port, method, path, body).expect("the failpoint API responds")
     }
 
     fn hit_counts(&self) -> BTreeMap<String, u64> {

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use mainstay_interop::{TestDirectory, free_ports, mainstay_binary, unshare_command};
+use mainstay_interop::{TestDirectory, development_binary, free_ports, unshare_command};
 use mainstay_testing::{EtcdProcess, MemberPorts, require_env_path, require_tool};
 
 fn repository_root() -> PathBuf {
@@ -36,7 +36,7 @@ fn build_package_with_umask(
 ) -> PathBuf {
     let output_dir = directory.path().join("made");
     let mut xtask = Command::new("sh");
-    xtask.args(["-c", r#"umask "$0"; exec "$@""#, umask]).arg(mainstay_binary("xtask"));
+    xtask.args(["-c", r#"umask "$0"; exec "$@""#, umask]).arg(development_binary("xtask"));
     xtask.current_dir(repository_root()).arg(kind);
     xtask.arg("--profile=test").arg("--to").arg(&output_dir).args(options);
     run_for_stdout(&mut xtask);

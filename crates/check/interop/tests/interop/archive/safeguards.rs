@@ -23,7 +23,8 @@ fn panic_in_optional_component_is_logged_and_component_retries() {
         .flag("--enable-distributed-tracing")
         .flag("--distributed-tracing-sampling-rate=1000000")
         .flag("--distributed-tracing-address=127.0.0.1:1")
-        .flag("--prefix-quota=k=1GB");
+        .flag("--prefix-quota=k=1GB")
+        .with_development_binary();
     let mut command = spec.command();
     command.env("MAINSTAY_PANICS", &panics_dir);
     let process = EtcdProcess::spawn(command);
@@ -68,7 +69,7 @@ fn panic_in_object_store_or_kms_call_does_not_stop_member() {
     let keys_flag = format!("--archive-keys={}", fixture.path("keys.yaml").display());
 
     for (component, flag) in [("kms", &*keys_flag), ("store", "--archive-url=s3://bucket")] {
-        let spec = fixture.member_spec(component).flag(flag);
+        let spec = fixture.member_spec(component).flag(flag).with_development_binary();
         let spec = LaunchSpec { data_dir: fixture.path(&format!("{component}.etcd")), ..spec };
         let mut command = spec.command();
         command.env("MAINSTAY_PANICS", fixture.directory.path());

@@ -52,6 +52,7 @@ pub(super) fn run_in_container(
     let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"))
         .flag("--quota-backend-bytes=-1")
         .flag(LONG_ELECTION_TIMEOUT_FLAG);
+    let spec = LaunchSpec { uses_development_binary: has_16_shards, ..spec };
     let cgroup = MemoryCgroup::new("parity", workload.limit_mib << 20)
         .unwrap_or_else(|error| panic!("{error}"));
 

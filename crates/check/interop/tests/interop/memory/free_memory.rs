@@ -89,6 +89,7 @@ async fn idle_shards_return_freed_memory() {
     let spec = member_spec(&directory)
         .flag(LIMIT_FLAG)
         .flag("--snapshot-catchup-entries=1")
+        .with_development_binary()
         .env("LD_PRELOAD", &preload_for_16_shards(&directory));
     let member = spec.run();
     let used_mib = || anonymous_mib(member.pid()).expect("the member is running");

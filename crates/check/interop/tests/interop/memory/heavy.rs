@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mainstay_client::Client;
 use mainstay_env::Rng as _;
 use mainstay_interop::cluster::ClusterSpec;
-use mainstay_interop::{EtcdKind, TestDirectory};
+use mainstay_interop::{EtcdKind, TestDirectory, development_binary};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::grpc::{GrpcClient, grpc_frame};
 use mainstay_testing::{TIMEOUT, gate_or_soak, http};
@@ -248,7 +248,8 @@ fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]
 
     let directory = TestDirectory::new("heavy-clients-preload");
     let env_vars = vec![("LD_PRELOAD".to_owned(), preload_for_16_shards(&directory))];
-    run_mixes_on_cluster(ClusterSpec { env_vars, ..spec }, mixes);
+    let binary = Some(development_binary("etcd"));
+    run_mixes_on_cluster(ClusterSpec { binary, env_vars, ..spec }, mixes);
 }
 
 #[expect(clippy::print_stdout, reason = "a soak test reports its measurements")]

@@ -5,7 +5,7 @@
 //! but must survive, keep serving a light client, and leave no client hanging.
 //!
 //! `MAINSTAY_SEED` repeats the requests of one workload, but not their timing. With an odd seed,
-//! Mainstay runs 16 shards.
+//! Mainstay runs 16 shards, which needs the development build.
 
 use std::time::{Duration, Instant};
 
