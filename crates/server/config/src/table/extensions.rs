@@ -63,8 +63,9 @@ pub(super) const MAINSTAY_FLAGS: &[FlagSpec] = &[
         Text,
         "",
         "=",
-        "Reject new keys under a prefix once its keys and values reach a size. Format: \
-         PREFIX=SIZE,..., for example /registry/events/=1GiB.",
+        "Reject new keys under a prefix once its keys and values reach a size. Updates and \
+         history can still fill the database. Format: PREFIX=SIZE,..., for example \
+         /registry/events/=1GiB.",
     ),
     flag(
         Works,
