@@ -15,7 +15,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
-      - run: cargo install --locked cargo-fuzz
       - run: bash .ci/fuzz
       - if: failure()
         uses: actions/upload-artifact@v5
