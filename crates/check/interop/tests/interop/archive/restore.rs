@@ -283,7 +283,10 @@ fn run_store_outage(log_megabytes: usize) -> Vec<Value> {
         let error = fixture
             .run_archive("export --to-revision=100 hole.db")
             .expect_err("an object is missing");
-        assert!(error.contains("timeline 1 covers") && error.contains("timeline 2 has"), "{error}");
+        assert!(
+            error.contains("timeline 1 covers") && error.contains("timeline 2 covers"),
+            "{error}"
+        );
     }
     timelines
 }
