@@ -8,7 +8,9 @@ use mainstay_interop::{EtcdKind, TestDirectory, UpstreamVersion, long_timeouts, 
 use mainstay_testing::{gate_or_soak, until};
 
 /// The commit or tag from which a rolling upgrade must work. Updated with each release.
-const PREVIOUS_RELEASE: &str = "acc641c9";
+///
+/// This is 0.1.0, which has no tag.
+const PREVIOUS_RELEASE: &str = "0979cf32";
 
 fn check_rolling_replacement(version: UpstreamVersion) {
     let write_count = gate_or_soak(100, 150);
@@ -59,7 +61,8 @@ fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
         }
     }
 
-    eprintln!("{:#?}", cluster.verify_load(&load).expect("the history is consistent"));
+    let report = cluster.verify_load(&load).expect("the history is consistent");
+    eprintln!("{report:#?}");
     let revision = cluster.check_equal_hashes().to_string();
     until("the archive restores the last revision", || {
         let mut export_command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
@@ -71,6 +74,7 @@ fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
             .status
             .success()
     });
+    eprintln!("{} writes survived the upgrade and the downgrade", report.acknowledged);
 }
 
 /// Builds `etcd` from the history of this repository, in a directory that later runs reuse.
