@@ -127,6 +127,7 @@ fn simulation_catches_every_planted_bug() {
             panic!("see above");
         }
     }
+    eprintln!("caught all {} planted bugs", Bug::ALL.len());
 }
 
 #[test]

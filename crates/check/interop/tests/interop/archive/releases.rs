@@ -35,6 +35,7 @@ fn data_files_of_every_release_can_be_opened() {
     for release in &releases {
         assert_release_files_are_readable(release);
     }
+    eprintln!("opened the files of {} releases", releases.len());
 }
 
 /// With `UPDATE=1`, also saves the files as test data, unless this version already has some.

@@ -78,6 +78,7 @@ fn run_power_cuts(machine: &mut VirtualMachine, extra_flags: &[&str]) -> anyhow:
     let flags = [&MEMBER_FLAGS, extra_flags].concat();
     let mut member = machine.start_member("/", &flags);
 
+    let mut acknowledged = 0;
     for (cut, work) in (1..=cut_count).zip(BackgroundWork::ALL.into_iter().cycle()) {
         let background_task = runtime.spawn(work.run(endpoint.clone()));
         let write_count = 100 + rng.index(300);
@@ -100,10 +101,14 @@ fn run_power_cuts(machine: &mut VirtualMachine, extra_flags: &[&str]) -> anyhow:
         let report = load.verify(&[(0, endpoint.clone())]).context(format!("cut {cut}"))?;
         let segment_count = machine.run("ls /disk/data/member/wal/*.wal | wc -l");
         println!("cut {cut}, {work:?}: {segment_count} segments, {report:?}");
+        acknowledged += report.acknowledged;
     }
 
     let summary = load.run_burst(&endpoint, 1, || ()).expect("the clients connect");
     assert_eq!(summary.failed, 0, "writes failed:\n{}", member.log_tail());
+
+    let file_system = machine.disk.file_system.name();
+    println!("{acknowledged} writes survived {cut_count} power cuts on {file_system}");
     Ok(())
 }
 
