@@ -135,11 +135,16 @@ pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
     assert!(output.contains("`kubeadm upgrade` would silently revert to the old data"), "{output}");
 
     host.edit_manifest("etcd", &format!("s# path: /var/lib/etcd$# path: {other_dir}#"));
-    fixture.wait_for_message("etcd", condition, &format!("node-1 has its data in {other_dir}"));
-    let list_processes = || host.run("etcd-processes.sh");
+    // The script can fail if the old member exits while its mounts are being read.
+    let list_processes = || host.run("etcd-processes.sh || true");
     eventually("the data path in the process list", list_processes, |output| {
         output.contains(&format!("\t{other_dir}\t"))
     });
+
+    // Restart the API server, as the guide requires. Its cache may hold a version of the operator's
+    // Lease from after the backup, and every update based on that version would conflict.
+    host.run("pkill -9 -x kube-apiserver || true");
+    fixture.wait_for_message("etcd", condition, &format!("node-1 has its data in {other_dir}"));
 
     fixture.create_secret("elsewhere");
     host.run(&format!("{BACKUP_COMMAND} /root/third.db && kubeadm-restore.sh /root/third.db"));
