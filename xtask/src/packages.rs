@@ -112,8 +112,15 @@ struct ArchBuild {
 }
 
 /// Implements `cargo xtask programs`.
-pub(crate) fn build_binaries(flags: &PackageFlags) -> anyhow::Result<()> {
+pub(crate) fn build_binaries(flags: &PackageFlags, with_failpoints: bool) -> anyhow::Result<()> {
     for build in flags.build(&[Arch::HOST])? {
+        if with_failpoints {
+            let target_dir = target_directory()?;
+            let _lock = lock_profile(&target_dir, &flags.profile)?;
+            let cargo_args = ["--bin=etcd", "--features=mainstay-etcd/failpoints"];
+            let directory = binaries::build(build.arch, &flags.profile, &target_dir, &cargo_args)?;
+            binaries::strip(&directory.join("etcd"), "etcd", build.arch, &build.binaries_dir)?;
+        }
         eprintln!("{}", build.binaries_dir.display());
     }
     Ok(())
@@ -179,9 +186,12 @@ impl ArchBuild {
     fn new(flags: &PackageFlags, arch: Arch) -> anyhow::Result<ArchBuild> {
         let target_dir = target_directory()?;
         let mtime_secs = source_date_epoch()?;
-        let unstripped_dir = match &flags.programs {
-            Some(directory) => directory.clone(),
-            None => binaries::build(arch, &flags.profile, &target_dir)?,
+        let _lock;
+        let unstripped_dir = if let Some(directory) = &flags.programs {
+            directory.clone()
+        } else {
+            _lock = lock_profile(&target_dir, &flags.profile)?;
+            binaries::build(arch, &flags.profile, &target_dir, &[])?
         };
 
         let output_dir = flags.to.clone().unwrap_or_else(|| target_dir.join("packages"));
@@ -194,7 +204,7 @@ impl ArchBuild {
 
         let staging = StagingDir::new(binaries_dir.clone())?;
         for name in BINARIES {
-            binaries::strip(&unstripped_dir.join(name), name, arch, &staging)?;
+            binaries::strip(&unstripped_dir.join(name), name, arch, staging.root())?;
         }
 
         let dependencies = Dependencies::find(arch)?;
@@ -210,6 +220,15 @@ impl ArchBuild {
         let timestamp = jiff::Timestamp::from_second(self.mtime_secs.try_into()?)?;
         Ok(timestamp.strftime(format).to_string())
     }
+}
+
+/// Waits for other builds of `profile`, and blocks them until the file is closed. Cargo's own lock
+/// ends before the binaries are copied, when a build with failpoints could replace them.
+fn lock_profile(target_dir: &Path, profile: &str) -> anyhow::Result<fs::File> {
+    let path = target_dir.join(format!("{profile}.lock"));
+    let file = fs::File::create(&path).with_context(|| path.display().to_string())?;
+    file.lock().with_context(|| path.display().to_string())?;
+    Ok(file)
 }
 
 /// Returns the etcd version that Mainstay is compatible with, followed by Mainstay's own version.

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::bail;
 
 use super::Arch;
-use super::staging::{StagingDir, run_tool};
+use super::staging::run_tool;
 
 /// The binaries in the container image and in the `etcd-server` package.
 pub(super) const BINARIES: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "mainstay-operator"];
@@ -19,11 +19,15 @@ pub(super) const CARGO_PACKAGE_FLAGS: [&str; 4] =
     ["-pmainstay-etcd", "-pmainstay-etcdctl", "-pmainstay-etcdutl", "-pmainstay-operator"];
 
 /// Builds the binaries with the given Cargo profile and returns their directory.
-pub(super) fn build(arch: Arch, profile: &str, target_dir: &Path) -> anyhow::Result<PathBuf> {
+pub(super) fn build(
+    arch: Arch,
+    profile: &str,
+    target_dir: &Path,
+    cargo_args: &[&str],
+) -> anyhow::Result<PathBuf> {
     let mut cargo = static_build_command(arch, target_dir)?;
-    run_tool(
-        cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS).envs(cross_compile_env(arch)?),
-    )?;
+    cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS).args(cargo_args);
+    run_tool(cargo.envs(cross_compile_env(arch)?))?;
 
     let profile_dir = if matches!(profile, "dev" | "test") { "debug" } else { profile };
     Ok(target_dir.join(arch.rust_target()).join(profile_dir))
@@ -78,7 +82,7 @@ pub(super) fn strip(
     binary: &Path,
     name: &str,
     arch: Arch,
-    staging: &StagingDir,
+    output_dir: &Path,
 ) -> anyhow::Result<()> {
     check_static(binary, arch)?;
     let objcopy = if arch == Arch::HOST {
@@ -87,12 +91,12 @@ pub(super) fn strip(
         format!("{}-objcopy", arch.gnu_prefix())
     };
 
-    let debug_path = staging.root().join(format!("{name}.debug"));
+    let debug_path = output_dir.join(format!("{name}.debug"));
     run_tool(Command::new(&objcopy).arg("--only-keep-debug").arg(binary).arg(&debug_path))?;
 
     let mut strip_command = Command::new(&objcopy);
     strip_command.args(["--strip-all", "--add-gnu-debuglink"]).arg(debug_path);
-    run_tool(strip_command.arg(binary).arg(staging.root().join(name)))?;
+    run_tool(strip_command.arg(binary).arg(output_dir.join(name)))?;
     Ok(())
 }
 

@@ -30,11 +30,14 @@ pub(crate) struct ContainerImages {
 }
 
 impl ContainerImages {
-    /// Builds the Mainstay binaries if they are out of date, and then the images.
+    /// Builds the images, from the static binaries in `MAINSTAY_OURS` or else from a debug build.
     pub(crate) fn build(realkube: &Realkube, initial_etcd: &InitialEtcd) -> ContainerImages {
         let image_dir = realkube.directory.join("images");
-        let mut xtask = Command::new(workspace_binaries::mainstay_binary("xtask"));
+        let mut xtask = Command::new(workspace_binaries::development_binary("xtask"));
         xtask.current_dir(REPOSITORY).args(["image", "--root=/", "--profile=test"]);
+        if let Some(binary_dir) = std::env::var_os("MAINSTAY_OURS") {
+            xtask.arg("--programs").arg(binary_dir);
+        }
         run_successfully(xtask.arg("--to").arg(&image_dir));
 
         let manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
