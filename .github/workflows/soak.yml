@@ -25,6 +25,12 @@ jobs:
           go: "true"
       # The excluded test needs cgroup v1, which hosted runners lack.
       - run: bash .ci/test soak -- --skip slow_request_is_attributed_to_cpu_limit
+      - if: ${{ !cancelled() }}
+        run: >-
+          bash .ci/xtask evidence mixed-3.5 mixed-3.6 upstream-e2e upstream-common
+          upstream-robustness upstream-storage upstream-apiserver planted-races library
+      - if: failure()
+        run: tail -n 100 target/evidence/*.log
 
   coverage:
     runs-on: ubuntu-24.04

@@ -1,20 +1,23 @@
-//! Development tasks: source checks, code generation and packaging.
+//! Development tasks: source checks, code generation, long checks and packaging.
 //!
 //! Start at [`Task`], which lists the subcommands. CI runs `verify`, which never modifies the
 //! source. No shipping crate may depend on this one.
 
 mod citations;
+mod evidence;
 mod import_cycles;
 mod packages;
 mod syntax_rules;
 mod tidy;
 mod type_names;
 
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Parser;
 
+use evidence::EvidenceArgs;
 use packages::{ImageFlags, PackageFlags};
 
 /// Check and package Mainstay.
@@ -33,8 +36,16 @@ enum Task {
         #[arg(long)]
         check: bool,
     },
+    /// Run the long checks, and generate docs/development/evidence.md. Can be interrupted and resumed.
+    Evidence(EvidenceArgs),
     /// Build static Linux binaries, with debug symbols in separate files.
-    Programs(PackageFlags),
+    Programs {
+        #[command(flatten)]
+        flags: PackageFlags,
+        /// Add failpoints to etcd, for upstream's test suites. Never deploy the result.
+        #[arg(long, conflicts_with = "programs")]
+        failpoints: bool,
+    },
     /// Build an OCI image with etcd, etcdctl, etcdutl and the operator.
     Image(ImageFlags),
     /// Build the Debian packages etcd-server (all binaries, systemd unit) and etcd-client (tools).
@@ -48,7 +59,8 @@ fn main() -> ExitCode {
         Task::Codegen { check } => run_codegen(if check { &["--check"] } else { &[] }),
         Task::Tidy => tidy::run(),
         Task::Verify => verify(),
-        Task::Programs(flags) => packages::build_binaries(&flags),
+        Task::Evidence(args) => evidence::run(Path::new("."), &args),
+        Task::Programs { flags, failpoints } => packages::build_binaries(&flags, failpoints),
         Task::Image(flags) => packages::build_image(&flags),
         Task::Deb(flags) => packages::build_debs(&flags),
         Task::Release(flags) => packages::build_release(&flags),

@@ -1,0 +1,327 @@
+# The long checks. `cargo xtask evidence` runs them, and generates docs/development/evidence.md.
+#
+#   name     selects the check on the command line
+#   claim    what a pass shows
+#   command  runs in bash, in the root of the repository
+#   needs    keys of `requirements`. If the command of one fails, the check is shown as not run
+#   work     for each unit, a regular expression for the output. A match counts as the number in its
+#            first group, or else as one. A check fails if the count of any unit is zero
+
+introduction: |
+  To repeat a check, run its command in the root of a clone. Most need root on Debian 12, Go and `micromamba`, and install further tools, so use a disposable machine. `cargo xtask evidence CHECK` also records the result here. Without a name, it runs every check that has not passed, so it can be interrupted and resumed. To start over, delete [the list of runs](evidence.jsonl).
+
+  `.ci/shipped` builds the static, optimized binaries of a release and tests those. Rows with the same checksum of the binaries tested the same bytes, even if a test or a document was corrected between their commits. The other commands use debug builds, because they run the code in their own process or need its assertions and crash points.
+
+  A check that reports no work has failed. Durations include any compilation, and some checks ran side by side. All ran on amd64. See also [what the tests miss](coverage.md).
+
+requirements:
+  root: '[ "$EUID" = 0 ]'
+  Debian: test -e /etc/debian_version
+  Go: command -v go
+  micromamba: command -v micromamba
+  curl and iproute2: command -v curl && command -v ip
+  cargo-nextest: . .ci/require && require_tools cargo-nextest
+  a C++ compiler: command -v c++
+  cgroup v1: test -d /sys/fs/cgroup/cpu
+  a kernel for kubeadm hosts: crates/check/kubeadm-testbed/realkube/realkube check
+
+sections:
+  - title: Upstream's suites
+    text: |
+      etcd's and Kubernetes' own tests, with [a few expected failures](upstream-suites.md#results). etcd's suites need failpoints, which the shipped `etcd` lacks, so it is built once more with them.
+    checks:
+      - name: upstream-e2e
+        claim: etcd's tests of flags, tools, upgrades and downgrades pass
+        command: .ci/shipped --failpoints .ci/upstream e2e
+        needs: &go [root, Go, curl and iproute2]
+        work: &suite {tests passed: '^[a-z2-]+ +(\d+) \(\d+\)'}
+      - name: upstream-common
+        claim: etcd's tests of the API pass
+        command: .ci/shipped --failpoints .ci/upstream common
+        needs: *go
+        work: *suite
+      - name: upstream-robustness
+        claim: etcd's checker finds the histories linearizable under its faults
+        command: .ci/shipped --failpoints .ci/upstream robustness
+        needs: *go
+        work: *suite
+      - name: upstream-storage
+        claim: Kubernetes' tests of its storage layer pass
+        command: .ci/shipped .ci/upstream kubernetes-storage
+        needs: *go
+        work: *suite
+      - name: upstream-apiserver
+        claim: API servers list consistently while members are killed
+        command: .ci/shipped .ci/upstream kubernetes-apiserver
+        needs: *go
+        work: {lists: '(\d+) lists matched'}
+
+  - title: Simulation and models
+    text: |
+      These run the real code against a simulated network, disk and clock, or through every state of a small scenario. Planted bugs show that they can fail.
+    checks:
+      - name: simulator
+        claim: Clusters stay correct during five simulated minutes of faults per seed
+        command: .ci/bin sim --seeds 0..3000 --threads all
+        work: {seeds: '^(\d+) seeds in '}
+      - name: planted-bugs
+        claim: The simulator finds every [planted bug](../../crates/check/sim/BUGS.md)
+        command: .ci/test basic simulation_catches_every_planted_bug --no-capture
+        needs: [cargo-nextest]
+        work: {bugs: 'caught all (\d+) planted bugs'}
+      - name: raft-model
+        claim: Mainstay's additions to Raft are safe in [small scenarios](raft-model.md)
+        command: .ci/test basic -E 'package(mainstay-raft-model)' --run-ignored all --no-capture
+        needs: [cargo-nextest]
+        work: &states {states: 'checked (\d+) states'}
+      - name: supervisor-model
+        claim: [The supervisor](../design/supervisor.md#the-model) loses no write after three faults
+        command: MAINSTAY_SOAK=1 .ci/test basic satisfy_all_properties --no-capture
+        needs: [cargo-nextest]
+        work: *states
+      - name: loom
+        claim: The [protocols between threads](../design/consensus-threading.md#protocols-between-threads) have no race within loom's bounds
+        command: MAINSTAY_SOAK=1 .ci/test basic -E 'package(mainstay-sync)'
+        needs: [cargo-nextest]
+        work: &tests {tests passed: 'Summary .* run: (\d+) passed'}
+      - name: planted-races
+        claim: The loom checks find every planted race
+        command: .ci/sync-bugs
+        work: {detections: '^found '}
+
+  - title: Crashes, damage and hostile input
+    text: |
+      A bare copy of a database has no checksums, as in upstream etcd, so a flipped bit in it may go unnoticed.
+    checks:
+      - name: kills
+        claim: A killed member keeps what it acknowledged
+        command: .ci/shipped .ci/bin kill --times 500 --seed 7
+        work: {kills: 'survived (\d+) kills', writes: '(\d+) writes survived'}
+      - name: bit-flips
+        claim: A flipped bit in a file with checksums is detected or harmless
+        command: .ci/bin flips --flips 10000
+        work: {flips: '^(\d+) flips, seed'}
+      - name: fuzz
+        claim: No input makes a parser panic, hang or exhaust memory
+        command: .ci/fuzz 60
+        needs: [a C++ compiler]
+        work: {inputs: '^Done (\d+) runs', targets: '^Done \d+ runs'}
+      - name: certificates
+        claim: No certificate chain is accepted that Go rejects
+        command: MAINSTAY_CERTIFICATE_CASES=8000 .ci/test tools certificate_chain_verification --no-capture
+        needs: &tools [root, Debian, Go, micromamba]
+        work: {chains: '(\d+) chains of seed'}
+
+  - title: In a virtual machine
+    text: |
+      A member runs on Debian's Linux 6.12 under QEMU. A power cut drops a random half of the 4 KiB blocks that the disk has not flushed.
+    checks:
+      - name: power-cuts
+        claim: Power cuts lose no acknowledged write on ext4, XFS and btrfs
+        command: .ci/shipped .ci/test soak soak_power_cuts_on --no-capture
+        needs: *tools
+        work: {cuts: 'survived (\d+) power cuts', writes: '(\d+) writes survived'}
+      - name: power-cut-controls
+        claim: The same cuts lose writes that were not synced, and none of upstream etcd
+        command: .ci/shipped .ci/test soak vm::power_cuts -- --skip soak_power_cuts_on
+        needs: *tools
+        work: *tests
+      - name: vm-memory
+        claim: A member withstands bursts in 256 MiB under cgroup v2, with 16 processors
+        command: .ci/shipped .ci/test soak memory::vm
+        needs: *tools
+        work: *tests
+
+  - title: Soak tests
+    text: |
+      Together with the rows above, these cover `.ci/test soak`, which runs every test at full size. The few tests that inject a panic or a failpoint, or preload a library, use a debug build.
+    checks:
+      - name: kube-apiserver
+        claim: Three members with an archive serve kube-apiserver for an hour while they are killed, and lose nothing
+        command: "MAINSTAY_LONG_RUN_MINUTES=60 .ci/shipped .ci/test soak long_run:: --no-capture"
+        needs: *tools
+        work: {kills: '(\d+) kills, ', requests: '(\d+) requests succeeded'}
+      - name: differential
+        claim: Responses and events equal those of etcd 3.7
+        command: .ci/shipped .ci/bin differential --ops 100000
+        needs: [Go]
+        work: {operations: '^(\d+) operations over'}
+      - name: upgrade
+        claim: A cluster upgrades from Mainstay 0.1.0 and back under load
+        command: .ci/shipped .ci/test soak between_mainstay_releases --no-capture
+        needs: *tools
+        work: {writes: '(\d+) writes survived'}
+      - name: mixed-3.7
+        claim: Members and data directories are interchangeable with etcd 3.7
+        command: ".ci/shipped .ci/test soak --test interop mixed:: swap:: -- --skip between_mainstay_releases"
+        needs: *tools
+        work: *tests
+      - name: mixed-3.6
+        claim: Members and data directories are interchangeable with etcd 3.6
+        command: "MAINSTAY_MIXED_WITH=3.6 .ci/shipped .ci/test soak --test interop mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
+        needs: *tools
+        work: *tests
+      - name: mixed-3.5
+        claim: Members and data directories are interchangeable with etcd 3.5
+        command: "MAINSTAY_MIXED_WITH=3.5 .ci/shipped .ci/test soak --test interop mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
+        needs: *tools
+        work: *tests
+      - name: archive
+        claim: The archive survives kills, outages and promotions
+        command: ".ci/shipped .ci/test soak --test interop archive::"
+        needs: *tools
+        work: *tests
+      - name: memory
+        claim: A member stays within its memory limit, and serves what etcd serves there
+        command: ".ci/shipped .ci/test soak --test interop memory:: -- --skip memory::vm"
+        needs: *tools
+        work: *tests
+      - name: stalls
+        claim: Members stay correct while their threads are suspended
+        command: ".ci/shipped .ci/test soak --test interop stalls::"
+        needs: *tools
+        work: *tests
+      - name: attacks
+        claim: The known [attacks](attacks.md) fail
+        command: ".ci/shipped .ci/test soak --test interop attacks::"
+        needs: *tools
+        work: *tests
+      - name: clients
+        claim: Published clients for Go, Node, Python and Rust work
+        command: ".ci/shipped .ci/test soak --test interop go_clients:: node_client:: python_client:: rust_client::"
+        needs: *tools
+        work: *tests
+      - name: raft-oracle
+        claim: Raft agrees with the published crate
+        command: ".ci/test soak raft_oracle::"
+        needs: *tools
+        work: *tests
+      - name: other-integration
+        claim: The remaining tests of running binaries pass
+        command: ".ci/shipped .ci/test soak --test interop -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip raft_oracle::"
+        needs: [root, Debian, Go, micromamba, cgroup v1]
+        work: *tests
+      - name: crates
+        claim: The remaining tests of all crates pass
+        command: .ci/test soak -E 'not (binary(interop) + package(mainstay-raft-model) + package(mainstay-sync))' -- --skip satisfy_all_properties --skip simulation_catches_every_planted_bug
+        needs: *tools
+        work: *tests
+      - name: library
+        claim: The libraries work without their optional features
+        command: cargo test --locked -p mainstay-embed -p mainstay-archive-store
+        work: {tests passed: '^test result: ok\. (\d+) passed'}
+
+  - title: Plain hosts
+    text: |
+      These follow the README and the [cluster](../guides/cluster.md) and [TLS](../guides/tls.md) guides in Debian containers.
+    checks:
+      - name: packages
+        claim: The tarball and the packages replace Debian's etcd, and the image runs kubeadm's manifest
+        command: .ci/shipped .ci/packages amd64
+        needs: &hosts [root, Debian, micromamba]
+        work: {assertions: '^ok: '}
+      - name: hosts-chores
+        claim: Routine changes lose no write, with the command killed at each step
+        command: .ci/hosts chores
+        needs: *hosts
+        work: &assertions {assertions: '^\[\d+ s\] ok: ', scenarios: '^\[\d+ s\] passed: '}
+      - name: hosts-disasters
+        claim: Lost hosts and data are recovered, with the command killed at each step
+        command: .ci/hosts disasters
+        needs: *hosts
+        work: *assertions
+      - name: hosts-mistakes
+        claim: An administrator's mistakes lose no data
+        command: .ci/shipped .ci/hosts mistakes
+        needs: *hosts
+        work: *assertions
+      - name: hosts-emergencies
+        claim: Emergency procedures work, and hosts that return do no harm
+        command: .ci/shipped .ci/hosts returns emergencies
+        needs: *hosts
+        work: *assertions
+      - name: hosts-variants
+        claim: The guides work with IPv6, host names, Ansible, upstream etcd and existing units
+        command: .ci/shipped .ci/hosts ipv6 names ansible upstream own_units
+        needs: *hosts
+        work: *assertions
+
+  - title: Operator and Helm chart
+    text: |
+      [These scenarios](../kubernetes/operator.md#tests) run on hosts with kubeadm 1.34, kubelets and containerd.
+    checks:
+      - name: chart
+        claim: The chart keeps writes across resizing, upgrades and restores
+        command: .ci/shipped .ci/test operator helm_chart_keeps
+        needs: &kubeadm [root, Debian, Go, micromamba, a kernel for kubeadm hosts]
+        work: &scenarios {scenarios: ' PASSED '}
+      - name: chart-bitnami
+        claim: The chart replaces Bitnami's
+        command: .ci/shipped .ci/test operator helm_chart_replaces
+        needs: *kubeadm
+        work: *scenarios
+      - name: one-host
+        claim: A cluster migrates from etcd 3.5, is restored, reboots and migrates back
+        command: .ci/shipped .ci/test operator one_host
+        needs: *kubeadm
+        work: *scenarios
+      - name: kubeadm-archive
+        claim: Undo and `kubeadm upgrade` work without the operator
+        command: .ci/shipped .ci/test operator archive_without_operator
+        needs: *kubeadm
+        work: *scenarios
+      - name: objects
+        claim: Every object is decoded as the API server decodes it
+        command: .ci/shipped .ci/test operator objects_of_kubernetes
+        needs: *kubeadm
+        work: *scenarios
+      - name: three-hosts
+        claim: Three hosts survive a rollout, encryption and a restore
+        command: .ci/shipped .ci/test operator three_hosts
+        needs: *kubeadm
+        work: *scenarios
+      - name: archive-and-keys
+        claim: A restore reaches back before a key rotation
+        command: .ci/shipped .ci/test operator archive_and_keys
+        needs: *kubeadm
+        work: *scenarios
+      - name: rollouts
+        claim: Rollouts lose no write while hosts fail
+        command: .ci/shipped .ci/test operator rollouts_and_faults_undisturbed
+        needs: *kubeadm
+        work: *scenarios
+      - name: rollouts-killed
+        claim: The same holds if the operator is killed at each step
+        command: .ci/test operator rollouts_and_faults_killed
+        needs: *kubeadm
+        work: *scenarios
+      - name: keys
+        claim: Secrets stay readable across key rotations, a restore and a lost host
+        command: .ci/shipped .ci/test operator keys_and_recovery_undisturbed
+        needs: *kubeadm
+        work: *scenarios
+      - name: keys-killed
+        claim: The same holds if the operator is killed at each step
+        command: .ci/test operator keys_and_recovery_killed
+        needs: *kubeadm
+        work: *scenarios
+      - name: secrets
+        claim: 10,000 Secrets are encrypted and stay readable
+        command: .ci/shipped .ci/test operator many_secrets_are_encrypted_and
+        needs: *kubeadm
+        work: *scenarios
+      - name: secrets-killed
+        claim: The same holds if the operator is killed at each step
+        command: .ci/test operator many_secrets_are_encrypted_despite
+        needs: *kubeadm
+        work: *scenarios
+
+  - title: Performance
+    text: |
+      This check comes last, because it rewrites documents. It measures, and sets no threshold.
+    checks:
+      - name: bench
+        claim: The generated tables of [the performance page](../reference/performance.md) are current
+        command: .ci/shipped .ci/bench
+        needs: *go
+        work: {sections: '^# section .* took '}

@@ -1,0 +1,163 @@
+//! Runs the long checks of `.ci/evidence.yaml`, and generates the evidence page from their results.
+//!
+//! Each finished run is appended to [`RUNS_PATH`], so an interruption loses only the current check,
+//! and a later pass does not hide a failure.
+
+mod checks;
+mod page;
+mod runs;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+
+use checks::{Check, CheckTable};
+use runs::{Outcome, Run};
+
+const TABLE_PATH: &str = ".ci/evidence.yaml";
+const RUNS_PATH: &str = "docs/development/evidence.jsonl";
+const PAGE_PATH: &str = "docs/development/evidence.md";
+const LOG_DIR: &str = "target/evidence";
+/// Start of the line in which `.ci/shipped` prints the checksum of the binaries.
+const CHECKSUM_PREFIX: &str = "checksum of the binaries: ";
+
+/// The arguments of `evidence`.
+#[derive(Args, Default)]
+pub(crate) struct EvidenceArgs {
+    /// Checks to run even if they have passed (default: all that have not passed).
+    #[arg(value_name = "CHECK")]
+    names: Vec<String>,
+    /// Only generate the page.
+    #[arg(long, conflicts_with = "names")]
+    no_run: bool,
+}
+
+/// Implements `cargo xtask evidence` for the repository at `root`.
+///
+/// Fails unless every selected check passes, but first runs all of them.
+pub(crate) fn run(root: &Path, args: &EvidenceArgs) -> anyhow::Result<()> {
+    let table = CheckTable::load(&root.join(TABLE_PATH))?;
+    write_page(root, &table)?;
+    if args.no_run {
+        return Ok(());
+    }
+
+    let runs_path = root.join(RUNS_PATH);
+    let selected_checks = select_checks(&table, &args.names, &runs::load(&runs_path)?)?;
+    if selected_checks.is_empty() {
+        eprintln!("All checks have passed. To repeat them, name them or delete {RUNS_PATH}.");
+    }
+
+    let mut unproven_names = Vec::new();
+    for check in selected_checks {
+        let run = run_check(root, &table, check)?;
+        runs::append(&runs_path, &run)?;
+        write_page(root, &table)?;
+
+        eprintln!("{}: {}", check.name, run.outcome);
+        if run.outcome != Outcome::Passed {
+            unproven_names.push(check.name.as_str());
+        }
+    }
+    ensure!(unproven_names.is_empty(), "these checks did not pass: {}", unproven_names.join(" "));
+    Ok(())
+}
+
+fn select_checks<'a>(
+    table: &'a CheckTable,
+    names: &[String],
+    runs: &[Run],
+) -> anyhow::Result<Vec<&'a Check>> {
+    if names.is_empty() {
+        return Ok(table.checks().filter(|check| !runs::has_passed(runs, check)).collect());
+    }
+
+    let find_check = |name: &String| {
+        let check = table.checks().find(|check| check.name == *name);
+        check.with_context(|| format!("there is no check {name}; {PAGE_PATH} lists the names"))
+    };
+    names.iter().map(find_check).collect()
+}
+
+fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<Run> {
+    let mut run = Run {
+        name: check.name.clone(),
+        command: check.command.clone(),
+        commit: read_clean_commit(root)?,
+        date: jiff::Timestamp::now().strftime("%F").to_string(),
+        processors: std::thread::available_parallelism()?.get(),
+        checksum: None,
+        seconds: 0,
+        work: Vec::new(),
+        outcome: Outcome::RanNothing,
+    };
+    for requirement in &check.needs {
+        let probe = shell_command(root, &table.requirements[requirement]).output();
+        if !probe.context("bash")?.status.success() {
+            run.outcome = Outcome::Needs(requirement.clone());
+            return Ok(run);
+        }
+    }
+
+    let log_dir = root.join(LOG_DIR);
+    fs::create_dir_all(&log_dir).context(LOG_DIR)?;
+    let log_path = log_dir.join(format!("{}.log", check.name));
+    let log_file = File::create(&log_path).with_context(|| log_path.display().to_string())?;
+    eprintln!("{}: running, with its output in {}", check.name, log_path.display());
+
+    let started_at = Instant::now();
+    let mut command = shell_command(root, &check.command);
+    let status = command.stdout(log_file.try_clone()?).stderr(log_file).status().context("bash")?;
+    run.seconds = started_at.elapsed().as_secs();
+
+    let log_bytes = fs::read(&log_path).with_context(|| log_path.display().to_string())?;
+    let log = String::from_utf8_lossy(&log_bytes);
+    run.checksum = log.lines().find_map(|line| line.strip_prefix(CHECKSUM_PREFIX)).map(Into::into);
+    run.work = check.count_work(&log)?;
+    if !status.success() {
+        run.outcome = Outcome::Failed;
+    } else if run.work.iter().all(|amount| amount.count > 0) {
+        run.outcome = Outcome::Passed;
+    }
+    Ok(run)
+}
+
+/// Returns a command that runs `script` without the variables that change what is tested, so that
+/// the text on the page is enough to repeat it.
+fn shell_command(root: &Path, script: &str) -> Command {
+    let mut command = Command::new("bash");
+    command.args(["-eo", "pipefail", "-c", script]).current_dir(root).stdin(Stdio::null());
+    command.env("CARGO_TERM_COLOR", "never").env_remove("UPDATE");
+    for (name, _) in std::env::vars_os() {
+        // `MAINSTAY_PEERS` only says where tools are unpacked.
+        if name.to_string_lossy().starts_with("MAINSTAY_") && name != "MAINSTAY_PEERS" {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Returns the hash of the current commit. Fails if files other than the results differ from it.
+fn read_clean_commit(root: &Path) -> anyhow::Result<String> {
+    let exclusions = [RUNS_PATH, PAGE_PATH].map(|path| format!(":!{path}"));
+    let changes = run_git(root, &["status", "--short", "--", &exclusions[0], &exclusions[1]])?;
+    ensure!(changes.is_empty(), "evidence comes from a commit; commit or stash:\n{changes}");
+    run_git(root, &["rev-parse", "--short=8", "HEAD"])
+}
+
+fn run_git(root: &Path, args: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new("git").args(args).current_dir(root).output().context("git")?;
+    ensure!(output.status.success(), "git: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+}
+
+fn write_page(root: &Path, table: &CheckTable) -> anyhow::Result<()> {
+    let runs = runs::load(&root.join(RUNS_PATH))?;
+    fs::write(root.join(PAGE_PATH), page::render(table, &runs)).context(PAGE_PATH)
+}

@@ -1,0 +1,114 @@
+//! Runs small tables of checks in temporary repositories.
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::*;
+
+fn check_with(name: &str, command: &str) -> Value {
+    json!({"name": name, "claim": "Works", "command": command, "work": {"tests": r"^(\d+) passed"}})
+}
+
+fn create_repository(checks: &[Value]) -> TempDir {
+    let repository = tempfile::tempdir().unwrap();
+    let root = repository.path();
+    for directory in [".ci", "docs/development"] {
+        fs::create_dir_all(root.join(directory)).unwrap();
+    }
+    fs::write(root.join(".gitignore"), "/target").unwrap();
+    run_git(root, &["init"]).unwrap();
+    commit_table(root, checks);
+    repository
+}
+
+fn commit_table(root: &Path, checks: &[Value]) {
+    let table = json!({
+        "introduction": "Introduction",
+        "requirements": {"a tool": "false"},
+        "sections": [{"title": "Title", "text": "Text", "checks": checks}],
+    });
+    fs::write(root.join(TABLE_PATH), table.to_string()).unwrap();
+    run_git(root, &["add", "."]).unwrap();
+    let identity = ["-c", "user.name=test", "-c", "user.email=test@localhost"];
+    run_git(root, &[&identity[..], &["commit", "--no-gpg-sign", "-m", "table"]].concat()).unwrap();
+}
+
+#[track_caller]
+fn assert_row_contains(root: &Path, name: &str, expected: &str) {
+    let page = fs::read_to_string(root.join(PAGE_PATH)).unwrap();
+    let row = page.lines().find(|line| line.starts_with(&format!("| **{name}**"))).unwrap();
+    assert!(row.contains(expected), "{row}");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn check_passes_only_if_it_succeeds_and_reports_work() {
+    let mut check_without_tool = check_with("toolless", "echo 1 passed");
+    check_without_tool["needs"] = json!(["a tool"]);
+    let repository = create_repository(&[
+        check_with("failing", "echo 5 passed; false; true"),
+        check_with("empty", "echo 0 passed"),
+        check_with("silent", "true"),
+        check_without_tool,
+        check_with("good", "echo 1000 passed; echo 2 passed >&2"),
+    ]);
+    let root = repository.path();
+
+    let error = run(root, &EvidenceArgs::default()).unwrap_err();
+
+    assert_eq!(error.to_string(), "these checks did not pass: failing empty silent toolless");
+    assert_row_contains(root, "failing", "| **Failed** |");
+    assert_row_contains(root, "empty", "| **Failed: reported no work** |");
+    assert_row_contains(root, "silent", "| **Failed: reported no work** |");
+    assert_row_contains(root, "toolless", "| **Not run: needs a tool** |");
+    assert_row_contains(root, "good", "| tests: 1,002 | Passed |");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn resumed_run_repeats_only_failed_changed_and_named_checks() {
+    let mut checks = [
+        check_with("good", "echo 1 passed"),
+        check_with("fixed", "cat output"),
+        check_with("changed", "echo 1 passed"),
+    ];
+    let repository = create_repository(&checks);
+    let root = repository.path();
+    let first_commit = read_clean_commit(root).unwrap();
+    run(root, &EvidenceArgs::default()).unwrap_err();
+
+    fs::write(root.join("output"), "1 passed").unwrap();
+    checks[2] = check_with("changed", "echo 2 passed");
+    commit_table(root, &checks);
+    let second_commit = read_clean_commit(root).unwrap();
+    run(root, &EvidenceArgs::default()).unwrap();
+
+    assert_row_contains(root, "good", &first_commit);
+    assert_row_contains(root, "fixed", &format!("Passed, after failing on `{first_commit}`"));
+    assert_row_contains(root, "changed", &second_commit);
+
+    run(root, &EvidenceArgs { names: vec!["good".to_owned()], no_run: false }).unwrap();
+    assert_row_contains(root, "good", &second_commit);
+}
+
+#[test]
+#[ignore = "needs git"]
+fn uncommitted_files_are_rejected() {
+    let repository = create_repository(&[check_with("good", "echo 1 passed")]);
+    let root = repository.path();
+    fs::write(root.join("fix.rs"), "").unwrap();
+
+    let error = run(root, &EvidenceArgs::default()).unwrap_err();
+
+    assert!(error.to_string().contains("fix.rs"), "{error}");
+    assert_row_contains(root, "good", "| **Not run** |");
+}
+
+#[test]
+fn published_page_matches_recorded_runs() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let table = CheckTable::load(&root.join(TABLE_PATH)).unwrap();
+    let runs = runs::load(&root.join(RUNS_PATH)).unwrap();
+    let page = fs::read_to_string(root.join(PAGE_PATH)).unwrap();
+    assert!(page == page::render(&table, &runs), "run `cargo xtask evidence --no-run`");
+}
