@@ -75,7 +75,7 @@ sections:
         needs: [cargo-nextest]
         work: &states {states: 'checked (\d+) states'}
       - name: supervisor-model
-        claim: [The supervisor](../design/supervisor.md#the-model) loses no write after three faults
+        claim: The [supervisor](../design/supervisor.md#the-model) loses no write after three faults
         command: MAINSTAY_SOAK=1 .ci/test basic satisfy_all_properties --no-capture
         needs: [cargo-nextest]
         work: *states
