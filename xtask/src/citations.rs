@@ -1,68 +1,82 @@
-//! Checks that comments cite only documents in this repository, so that every reader can follow
-//! the citation.
+//! Checks that the tests, paths, flags and variables that documents cite exist.
+//!
+//! [`markdown`] finds the code and the links in a document. [`commands`] and [`names`] look them up
+//! in the [`Repository`]. In Rust comments, only paths and test names are checked.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+mod commands;
+mod markdown;
+mod names;
+mod repository;
+#[cfg(test)]
+mod tests;
 
-/// Reports each comment that cites a missing document.
-pub(crate) fn check(sources: &[PathBuf], documents: &[String], violations: &mut Vec<String>) {
-    for path in sources {
-        let text = fs::read_to_string(path).unwrap_or_default();
-        for line_index in find_broken_citations(&text, documents) {
-            violations.push(format!(
-                "{}:{}: the cited document is not in the repository",
-                path.display(),
-                line_index + 1
-            ));
+use std::collections::BTreeMap;
+
+use repository::{DeadCitation, Repository};
+
+/// Starts a comment that lists what a document cites on purpose although it does not exist here,
+/// such as a flag of Helm or a removed command.
+const WAIVER: &str = "<!-- tidy: external:";
+
+/// A page that is generated from the definitions of the flags, and also lists the removed ones.
+const FLAGS_PAGE: &str = "docs/reference/flags.md";
+
+/// Reports each dead citation in `files`, which maps the tracked paths to their contents.
+pub(crate) fn check(files: &BTreeMap<String, String>, violations: &mut Vec<String>) {
+    let repository = Repository::new(files);
+    for (path, text) in files {
+        if path.ends_with(".md") {
+            check_document(&repository, path, text, violations);
+        } else if path.ends_with(".rs") && !path.contains("/generated/") {
+            check_comments(&repository, path, text, violations);
         }
     }
 }
 
-/// Returns the zero-based indexes of the lines that cite a missing document.
-fn find_broken_citations(text: &str, documents: &[String]) -> impl Iterator<Item = usize> {
-    text.lines().enumerate().filter_map(|(line_index, line)| {
-        let comment = line.trim_start().strip_prefix("//")?;
-        (count_broken_citations(comment, documents) > 0).then_some(line_index)
-    })
-}
+fn check_document(repository: &Repository, path: &str, text: &str, violations: &mut Vec<String>) {
+    let document = markdown::parse(text);
+    for link in &document.links {
+        if !names::link_exists(repository, path, &link.text) {
+            violations.push(format!("{path}:{}: the link to `{}` is broken", link.line, link.text));
+        }
+    }
 
-/// Counts the citations of missing documents in one comment line. A citation is the name of a
-/// Markdown file, or a rule number in `semantics.md`.
-fn count_broken_citations(comment: &str, documents: &[String]) -> usize {
-    let is_path_char = |c: char| c.is_alphanumeric() || "-_./".contains(c);
-    let words = comment.split(|c: char| !is_path_char(c)).map(|word| word.trim_matches(['.', '/']));
-    let document_exists =
-        |word: &str| documents.iter().any(|path| format!("/{path}").ends_with(&format!("/{word}")));
-    let missing_file_count =
-        words.filter(|word| word.ends_with(".md") && !document_exists(word)).count();
+    if path == FLAGS_PAGE {
+        return;
+    }
 
-    let rule_citations = comment.match_indices("semantics").filter(|(offset, word)| {
-        let following_text = comment[offset + word.len()..].trim_start_matches([',', ' ']);
-        following_text.starts_with(|c: char| c.is_ascii_digit())
-            || following_text.starts_with("section")
-    });
-    if document_exists("semantics.md") {
-        missing_file_count
-    } else {
-        missing_file_count + rule_citations.count()
+    let waivers: Vec<&str> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix(WAIVER)?.strip_suffix("-->"))
+        .flat_map(str::split_whitespace)
+        .collect();
+    let mut unused_waivers = waivers.clone();
+    for code in &document.code {
+        let mut dead_citations = commands::check(repository, &code.text);
+        dead_citations.extend(names::check(repository, &code.text));
+        dead_citations.dedup_by(|a, b| a.name == b.name);
+
+        for DeadCitation { kind, name } in dead_citations {
+            unused_waivers.retain(|waiver| *waiver != name);
+            if !waivers.contains(&name.as_str()) {
+                violations.push(format!(
+                    "{path}:{}: there is no {kind} `{name}`; correct it, or add `{WAIVER} NAME -->`",
+                    code.line
+                ));
+            }
+        }
+    }
+
+    for name in unused_waivers {
+        violations.push(format!("{path}: remove the unused waiver for `{name}`"));
     }
 }
 
-/// Selects the Markdown files from the output of `git ls-files`.
-pub(crate) fn markdown_files(tracked_files: &str) -> Vec<String> {
-    let is_document =
-        |path: &&str| Path::new(path).extension().is_some_and(|extension| extension == "md");
-    tracked_files.lines().filter(is_document).map(str::to_owned).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn citations_of_missing_documents_are_reported() {
-        let text = "//! A file (here.md).\n// The log (disk.md).\n/// Rules (semantics 4.1).\n";
-        let documents = markdown_files("docs/here.md\nsrc/lib.rs\n");
-        assert_eq!(find_broken_citations(text, &documents).collect::<Vec<_>>(), [1, 2]);
+fn check_comments(repository: &Repository, path: &str, text: &str, violations: &mut Vec<String>) {
+    for (line, source) in (1..).zip(text.lines()) {
+        let Some(comment) = source.trim_start().strip_prefix("//") else { continue };
+        for DeadCitation { kind, name } in names::check_comment(repository, comment) {
+            violations.push(format!("{path}:{line}: there is no {kind} `{name}`"));
+        }
     }
 }

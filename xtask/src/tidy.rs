@@ -1,5 +1,6 @@
 //! Checks the source conventions that no lint covers. Each message explains how to comply.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -72,13 +73,17 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
     let tracked_files = list_tracked_files()?;
     check_file_names(&tracked_files, &mut violations);
-    for path in tracked_files.lines().filter(|path| *path != file!()) {
-        // Binary files, such as images and test data, are treated as empty.
-        check_wording(path, &fs::read_to_string(path).unwrap_or_default(), &mut violations);
+    // Binary files, such as images and test data, are treated as empty.
+    let contents: BTreeMap<String, String> = tracked_files
+        .lines()
+        .map(|path| (path.to_owned(), fs::read_to_string(path).unwrap_or_default()))
+        .collect();
+    for (path, text) in contents.iter().filter(|(path, _)| *path != file!()) {
+        check_wording(path, text, &mut violations);
     }
 
     import_cycles::check(&sources, &mut violations);
-    citations::check(&sources, &citations::markdown_files(&tracked_files), &mut violations);
+    citations::check(&contents, &mut violations);
 
     if violations.is_empty() {
         print_line(&format!("tidy: checked {} source files", sources.len()));

@@ -5,7 +5,7 @@
 //!
 //! raft-rs 0.7.0 differs from etcd and from Mainstay in these rules:
 //! - **An acknowledgment of an already matched index** does not end probing. In etcd and in
-//!   Mainstay it does (`heartbeat_resp_recovers_from_probing`).
+//!   Mainstay it does (`heartbeat_finishes_probing_of_caught_up_peer`).
 //! - **When the in-flight limit is reached,** each heartbeat response allows one more message.
 //!   Mainstay sends an append without entries instead, as etcd has done since 3.6.
 //! - **The commit index** is also sent in responses and votes, and receivers use it. etcd's
