@@ -8,7 +8,9 @@
 #            first group, or else as one. A check fails if the count of any unit is zero
 
 introduction: |
-  To repeat a check, run its command in the root of a clone. Most need root on Debian 12, Go and `micromamba`, and install further tools, so use a disposable machine. `cargo xtask evidence CHECK` also records the result here. Without a name, it runs every check that has not passed, so it can be interrupted and resumed. To start over, delete [the list of runs](evidence.jsonl).
+  To repeat a check, run its command in the root of a clone. Most need root on Debian 12, Go 1.26, `micromamba`, the full Git history and up to 8 GB of memory. They install further tools, so use a disposable machine.
+
+  `cargo xtask evidence CHECK` also records the result here. Without a name, it runs every check that has not passed, so it can be interrupted and resumed. To start over, delete [the list of runs](evidence.jsonl).
 
   `.ci/shipped` builds the static, optimized binaries of a release and tests those. Rows with the same checksum of the binaries tested the same bytes, even if a test or a document was corrected between their commits. The other commands use debug builds, because they run the code in their own process or need its assertions and crash points.
 
@@ -28,7 +30,7 @@ requirements:
 sections:
   - title: Upstream's suites
     text: |
-      etcd's and Kubernetes' own tests, with [a few expected failures](upstream-suites.md#results). etcd's suites need failpoints, which the shipped `etcd` lacks, so it is built once more with them.
+      etcd's and Kubernetes' own tests, with [a few expected failures](upstream-suites.md#results). Only `e2e` and `common` run without a driver of ours. etcd's suites need failpoints, which the shipped `etcd` lacks, so it is built once more with them.
     checks:
       - name: upstream-e2e
         claim: etcd's tests of flags, tools, upgrades and downgrades pass
@@ -75,7 +77,7 @@ sections:
         needs: [cargo-nextest]
         work: &states {states: 'checked (\d+) states'}
       - name: supervisor-model
-        claim: The [supervisor](../design/supervisor.md#the-model) loses no write after three faults
+        claim: The [supervisor](../design/supervisor.md#the-model) loses no write of three members after three faults
         command: MAINSTAY_SOAK=1 .ci/test basic satisfy_all_properties --no-capture
         needs: [cargo-nextest]
         work: *states
@@ -102,12 +104,12 @@ sections:
         command: .ci/bin flips --flips 10000
         work: {flips: '^(\d+) flips, seed'}
       - name: fuzz
-        claim: No input makes a parser panic, hang or exhaust memory
+        claim: No generated input makes a parser panic, hang or exhaust memory
         command: .ci/fuzz 60
         needs: [a C++ compiler]
         work: {inputs: '^Done (\d+) runs', targets: '^Done \d+ runs'}
       - name: certificates
-        claim: No certificate chain is accepted that Go rejects
+        claim: No generated certificate chain is accepted that Go rejects
         command: MAINSTAY_CERTIFICATE_CASES=8000 .ci/test tools certificate_chain_verification --no-capture
         needs: &tools [root, Debian, Go, micromamba]
         work: {chains: '(\d+) chains of seed'}
@@ -118,27 +120,27 @@ sections:
     checks:
       - name: power-cuts
         claim: Power cuts lose no acknowledged write on ext4, XFS and btrfs
-        command: .ci/shipped .ci/test soak soak_power_cuts_on --no-capture
+        command: .ci/shipped .ci/test soak --test interop soak_power_cuts_on --no-capture
         needs: *tools
         work: {cuts: 'survived (\d+) power cuts', writes: '(\d+) writes survived'}
       - name: power-cut-controls
-        claim: The same cuts lose writes that were not synced, and none of upstream etcd
-        command: .ci/shipped .ci/test soak vm::power_cuts -- --skip soak_power_cuts_on
+        claim: The same cuts lose writes that were not synced, and none of upstream etcd on btrfs
+        command: .ci/shipped .ci/test soak --test interop vm::power_cuts -- --skip soak_power_cuts_on
         needs: *tools
         work: *tests
       - name: vm-memory
         claim: A member withstands bursts in 256 MiB under cgroup v2, with 16 processors
-        command: .ci/shipped .ci/test soak memory::vm
+        command: .ci/shipped .ci/test soak --test interop memory::vm
         needs: *tools
         work: *tests
 
   - title: Soak tests
     text: |
-      Together with the rows above, these cover `.ci/test soak`, which runs every test at full size. The few tests that inject a panic or a failpoint, or preload a library, use a debug build.
+      Together with the rows above and CI's tests of the packaging, these cover `.ci/test soak`, which runs every test at full size. The few tests that inject a panic or a failpoint, or preload a library, use a debug build.
     checks:
       - name: kube-apiserver
         claim: Three members with an archive serve kube-apiserver for an hour while they are killed, and lose nothing
-        command: "MAINSTAY_LONG_RUN_MINUTES=60 .ci/shipped .ci/test soak long_run:: --no-capture"
+        command: "MAINSTAY_LONG_RUN_MINUTES=60 .ci/shipped .ci/test soak --test interop long_run:: --no-capture"
         needs: *tools
         work: {kills: '(\d+) kills, ', requests: '(\d+) requests succeeded'}
       - name: differential
@@ -148,7 +150,7 @@ sections:
         work: {operations: '^(\d+) operations over'}
       - name: upgrade
         claim: A cluster upgrades from Mainstay 0.1.0 and back under load
-        command: .ci/shipped .ci/test soak between_mainstay_releases --no-capture
+        command: .ci/shipped .ci/test soak --test interop between_mainstay_releases --no-capture
         needs: *tools
         work: {writes: '(\d+) writes survived'}
       - name: mixed-3.7
@@ -193,12 +195,17 @@ sections:
         work: *tests
       - name: raft-oracle
         claim: Raft agrees with the published crate
-        command: ".ci/test soak raft_oracle::"
+        command: ".ci/test soak --test interop raft_oracle::"
         needs: *tools
         work: *tests
       - name: other-integration
         claim: The remaining tests of running binaries pass
-        command: ".ci/shipped .ci/test soak --test interop -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip raft_oracle::"
+        command: ".ci/shipped .ci/test soak --test interop -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip raft_oracle:: --skip packages:: --skip attributed_to_cpu_limit"
+        needs: *tools
+        work: *tests
+      - name: cpu-limit
+        claim: A request that a CPU limit of cgroup v1 delays is attributed to it
+        command: .ci/shipped .ci/test soak --test interop attributed_to_cpu_limit
         needs: [root, Debian, Go, micromamba, cgroup v1]
         work: *tests
       - name: crates
@@ -248,13 +255,13 @@ sections:
 
   - title: Operator and Helm chart
     text: |
-      [These scenarios](../kubernetes/operator.md#tests) run on hosts with kubeadm 1.34, kubelets and containerd.
+      [These scenarios](../kubernetes/operator.md#tests) run on hosts with kubeadm 1.34, kubelets and containerd. They need cgroup v1.
     checks:
       - name: chart
         claim: The chart keeps writes across resizing, upgrades and restores
         command: .ci/shipped .ci/test operator helm_chart_keeps
-        needs: &kubeadm [root, Debian, Go, micromamba, a kernel for kubeadm hosts]
-        work: &scenarios {scenarios: ' PASSED '}
+        needs: &kubeadm [root, Debian, Go, micromamba, curl and iproute2, a kernel for kubeadm hosts]
+        work: &scenarios {scenarios: '\bPASSED '}
       - name: chart-bitnami
         claim: The chart replaces Bitnami's
         command: .ci/shipped .ci/test operator helm_chart_replaces
@@ -318,7 +325,7 @@ sections:
 
   - title: Performance
     text: |
-      This check comes last, because it rewrites documents. It measures, and sets no threshold.
+      This check comes last, because it rewrites documents, which you must commit before the next check. It measures, and sets no threshold.
     checks:
       - name: bench
         claim: The generated tables of [the performance page](../reference/performance.md) are current

@@ -108,7 +108,7 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
     let log_dir = root.join(LOG_DIR);
     fs::create_dir_all(&log_dir).context(LOG_DIR)?;
     let log_path = log_dir.join(format!("{}.log", check.name));
-    let log_file = File::create(&log_path).with_context(|| log_path.display().to_string())?;
+    let log_file = create_log(&log_path).with_context(|| log_path.display().to_string())?;
     eprintln!("{}: running, with its output in {}", check.name, log_path.display());
 
     let started_at = Instant::now();
@@ -126,6 +126,14 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
         run.outcome = Outcome::Passed;
     }
     Ok(run)
+}
+
+/// Creates an empty log with a lock, which the processes of the check inherit.
+fn create_log(path: &Path) -> anyhow::Result<File> {
+    let file = File::options().create(true).append(true).open(path)?;
+    file.try_lock().context("an earlier run still writes to this log; end its processes")?;
+    file.set_len(0)?;
+    Ok(file)
 }
 
 /// Returns a command that runs `script` without the variables that change what is tested, so that

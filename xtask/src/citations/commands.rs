@@ -173,7 +173,13 @@ impl Checker<'_> {
                 let exists = !is_name(suite) || script.contains(&format!(" {suite})"));
                 self.require(exists, "suite", suite);
                 if path == ".ci/test" {
-                    self.check_cargo_args(args, true);
+                    let suite_args: &[&str] = match *suite {
+                        "basic" => &[],
+                        "operator" => &["--ignored", "--test", "operator"],
+                        "soak" => &["--include-ignored"],
+                        _ => &["--ignored"],
+                    };
+                    self.check_cargo_args(&[suite_args, args].concat(), true);
                 }
             }
             (".ci/hosts", _) => {
@@ -238,13 +244,15 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks the selected packages and targets, and that each filter matches one of their tests.
+    /// Checks the selected packages and targets, and that each filter matches a test that would run.
     fn check_cargo_args(&mut self, args: &[&str], has_filters: bool) {
         let mut packages = Vec::new();
         let mut targets = Vec::new();
         let mut programs = Vec::new();
         let mut expressions = Vec::new();
         let mut filters = Vec::new();
+        let runs_all = args.contains(&"--include-ignored") || args.contains(&"--run-ignored");
+        let runs_ignored = args.contains(&"--ignored");
         let mut args = args.iter().copied();
         while let Some(arg) = args.next() {
             match arg {
@@ -276,6 +284,7 @@ impl Checker<'_> {
         if !targets.is_empty() {
             tests.retain(|test| test.target.as_deref().is_some_and(|name| targets.contains(&name)));
         }
+        tests.retain(|test| runs_all || test.is_ignored == runs_ignored);
         for filter in filters {
             self.check_filter(&tests, filter);
         }
@@ -285,7 +294,11 @@ impl Checker<'_> {
     }
 
     fn check_filter(&mut self, tests: &[&Test], filter: &str) {
-        self.require(tests.iter().any(|test| test.name.contains(filter)), "test", filter);
+        self.require(
+            tests.iter().any(|test| test.name.contains(filter)),
+            "test that would run for",
+            filter,
+        );
     }
 
     fn check_expression(&mut self, tests: &[&Test], expression: &str) {

@@ -5,6 +5,8 @@ use super::repository::{DeadCitation, Repository, contains_word, is_placeholder}
 
 /// A file with one of these extensions is taken for ours, whatever its directory.
 const SOURCE_EXTENSIONS: &[&str] = &[".rs", ".md"];
+/// The lists of exported and omitted metrics, which tests compare with running members.
+const METRIC_PAGES: &[&str] = &["docs/reference/metrics.md", "docs/reference/omissions.md"];
 
 /// Returns the dead names in inline code or a command line.
 pub(super) fn check(repository: &Repository, code: &str) -> Vec<DeadCitation> {
@@ -86,6 +88,10 @@ fn is_directory(repository: &Repository, path: &str) -> bool {
 /// A path is ours if it names a source file, or starts in the root, a layer or a crate. It may
 /// omit leading directories, and is checked up to its first placeholder.
 fn is_dead_path(repository: &Repository, word: &str) -> bool {
+    let word = match word.rsplit_once(':') {
+        Some((file, line)) if line.parse::<u32>().is_ok() => file,
+        _ => word,
+    };
     let path = word.trim_start_matches("./").trim_start_matches("../");
     let starts_in_repository = path.split_once('/').is_some_and(|(dir, _)| {
         ["src", "tests"].contains(&dir)
@@ -152,11 +158,12 @@ fn is_dead_rust_path(repository: &Repository, word: &str) -> bool {
 }
 
 /// A name of three or more words in snake case must occur in the code, if only as a part of a
-/// longer one. The names of metrics are composed at run time, and have their own tests.
+/// longer one. The names of metrics are composed at run time, so they must be in [`METRIC_PAGES`].
 fn is_dead_identifier(repository: &Repository, word: &str) -> bool {
     let name = word.trim_matches('*');
+    let mut metric_pages = METRIC_PAGES.iter().filter_map(|path| repository.files.get(*path));
     name.matches('_').count() >= 2
         && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
-        && !["etcd_", "mainstay_"].iter().any(|prefix| name.starts_with(prefix))
         && !repository.identifiers.contains(name)
+        && !metric_pages.any(|page| page.contains(name.trim_end_matches("_bucket")))
 }

@@ -15,6 +15,10 @@ static CLAP_FLAG: LazyLock<Regex> = LazyLock::new(|| {
         .expect("valid pattern")
 });
 
+/// Files that cite names without defining them, although they are not documents.
+const CITING_PATHS: [&str; 3] =
+    [".ci/evidence.yaml", "docs/development/evidence.jsonl", "xtask/src/citations/"];
+
 /// Something that is cited but does not exist.
 pub(super) struct DeadCitation {
     /// What the name was taken for, such as "flag".
@@ -28,6 +32,7 @@ pub(super) struct Test {
     pub(super) name: String,
     /// The integration test that contains it, or `None` for a unit test.
     pub(super) target: Option<String>,
+    pub(super) is_ignored: bool,
 }
 
 /// A Cargo package.
@@ -63,8 +68,7 @@ impl<'a> Repository<'a> {
 
         let mut code = BTreeMap::new();
         for (path, text) in files {
-            // Our own tests contain dead citations.
-            if path.ends_with(".md") || path.starts_with("xtask/src/citations/") {
+            if path.ends_with(".md") || CITING_PATHS.iter().any(|start| path.starts_with(start)) {
                 continue;
             }
 
@@ -147,6 +151,7 @@ impl Package {
     fn add_tests(&mut self, target: Option<&str>, file_modules: &[&str], text: &str) {
         let mut modules = file_modules.to_vec();
         let mut is_after_attribute = false;
+        let mut is_ignored = false;
         // A macro that generates tests is followed by a table, whose rows start with `NAME:`.
         let mut is_after_macro = false;
         for line in text.lines() {
@@ -158,6 +163,9 @@ impl Package {
                 modules.truncate(depth);
             } else if code == "#[test]" || code.starts_with("#[tokio::test") {
                 is_after_attribute = true;
+                is_ignored = false;
+            } else if code.starts_with("#[ignore") {
+                is_ignored = true;
             } else if let Some(start) = code.strip_suffix(" {")
                 && let Some((_, module)) = start.split_once("mod ")
             {
@@ -170,7 +178,7 @@ impl Package {
 
             if let Some(name) = name {
                 let name = [&modules[..], &[name]].concat().join("::");
-                self.tests.push(Test { name, target: target.map(str::to_owned) });
+                self.tests.push(Test { name, target: target.map(str::to_owned), is_ignored });
             }
         }
     }

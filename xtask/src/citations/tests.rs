@@ -46,6 +46,7 @@ fn assert_detects(template: &str, live: &str, dead: &str) {
 #[test]
 fn dead_test_names_are_reported() {
     assert_detects("`@`", "power_cuts_lose_no_write", "power_cuts_lose_nothing");
+    assert_detects("`@`", "power_cuts_lose", "mainstay_joins_nothing");
     assert_detects("`vm::@`", "power_cuts", "unit");
     assert_detects("`@::`", "vm", "swap");
 }
@@ -55,6 +56,7 @@ fn filters_without_matching_test_are_reported() {
     assert_detects("`A=1 bash .ci/shipped .ci/test soak @`", "vm::power_cuts", "vm::helper");
     assert_detects("`cargo test --profile dev -p mainstay-sim @`", "tests::unit", "helper");
     assert_detects("`cargo test --test all @ -- --ignored`", "power", "unit");
+    assert_detects("`cargo test @`", "unit", "power_cuts");
     assert_detects("`cargo test -p xtask @`", "FILTER", "power");
     assert_detects(r"| `.ci/test soak -E 'test(/^(vm\|@)::/)'` |", "tests", "swap");
     assert_detects("`.ci/test soak -E 'test(/^vm::/) - test(@)'`", "power", "helper");
@@ -100,6 +102,7 @@ fn dead_paths_and_variables_are_reported() {
     assert_detects("`bash .ci/@`", "hosts", "host");
     assert_detects("`check/@/*.rs`", "sim", "gone");
     assert_detects("`@`", "vm/mod.rs", "vm/main.rs");
+    assert_detects("`@:12`", "vm/mod.rs", "vm/main.rs");
     assert_detects("`@=1 cargo test`", "MAINSTAY_SOAK", "MAINSTAY_GONE");
 }
 

@@ -72,9 +72,13 @@ pub(super) fn append(path: &Path, run: &Run) -> anyhow::Result<()> {
         .with_context(|| path.display().to_string())
 }
 
-/// Returns the newest run of the command that `check` has now.
+/// Returns the newest run of the command that `check` has now. An attempt that could not start
+/// does not replace a result.
 pub(super) fn find_newest<'a>(runs: &'a [Run], check: &Check) -> Option<&'a Run> {
-    runs.iter().rfind(|run| run.name == check.name && run.command == check.command)
+    let matching_runs =
+        runs.iter().filter(|run| run.name == check.name && run.command == check.command);
+    // Of several maxima, the last is returned.
+    matching_runs.max_by_key(|run| !matches!(run.outcome, Outcome::Needs(_)))
 }
 
 pub(super) fn has_passed(runs: &[Run], check: &Check) -> bool {

@@ -93,6 +93,21 @@ fn resumed_run_repeats_only_failed_changed_and_named_checks() {
 
 #[test]
 #[ignore = "needs git"]
+fn missing_tool_does_not_hide_earlier_failure() {
+    let mut checks = [check_with("failing", "false")];
+    let repository = create_repository(&checks);
+    let root = repository.path();
+    run(root, &EvidenceArgs::default()).unwrap_err();
+
+    checks[0]["needs"] = json!(["a tool"]);
+    commit_table(root, &checks);
+    run(root, &EvidenceArgs::default()).unwrap_err();
+
+    assert_row_contains(root, "failing", "| **Failed** |");
+}
+
+#[test]
+#[ignore = "needs git"]
 fn uncommitted_files_are_rejected() {
     let repository = create_repository(&[check_with("good", "echo 1 passed")]);
     let root = repository.path();
