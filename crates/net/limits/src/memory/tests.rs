@@ -269,18 +269,25 @@ fn client_counts_as_stalled_only_if_others_wait_for_its_memory() {
 #[test]
 fn concurrent_memory_reservations_never_exceed_capacity() {
     let clients: [_; 4] = new_clients();
+    // The budget's own count briefly includes memory that has been released and granted again.
+    let held_bytes = &AtomicUsize::new(0);
+
     std::thread::scope(|scope| {
         for (index, client) in clients.iter().enumerate() {
             scope.spawn(move || {
                 for _ in 0..2_000 {
                     let mut waiter = client.reserve(Responses, (9 + 4 * index) * MIB);
-                    let _reservation = loop {
+                    let reservation = loop {
                         match poll_once(&mut waiter) {
                             Some(grant) => break grant.unwrap(),
                             None => std::thread::yield_now(),
                         }
                     };
-                    assert!(client.budget().used_bytes(Responses) <= 30 * MIB);
+
+                    let other_bytes = held_bytes.fetch_add(reservation.bytes(), SeqCst);
+                    assert!(other_bytes + reservation.bytes() <= 30 * MIB);
+                    std::thread::yield_now();
+                    held_bytes.fetch_sub(reservation.bytes(), SeqCst);
                 }
             });
         }
