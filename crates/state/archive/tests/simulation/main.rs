@@ -103,12 +103,14 @@ fn check_replayed_states(sim: &mut ArchiveSimulation) {
                 *matching_clusters.first().expect("one history contains all replayed states");
             let cluster = &sim.clusters[cluster_index];
 
-            // The state must include every entry committed before `complete_until`.
+            // The state must include every entry that some cluster committed before
+            // `complete_until`. That cluster may have written only the start of the timeline,
+            // which it shares with the fork that continued it.
             let complete_until = replay.checkpoint().complete_until;
-            let next_commit_time =
-                |cluster: &usize| sim.clusters[*cluster].commit_times.get(index as usize).copied();
-            assert!(matching_clusters.iter().any(|cluster| {
-                next_commit_time(cluster).is_none_or(|time| time >= complete_until)
+            let replayed_entries = cluster.log.lock()[..index as usize].to_vec();
+            assert!(sim.clusters.iter().any(|writer| {
+                let count = writer.commit_times.partition_point(|time| *time < complete_until);
+                replayed_entries.starts_with(&writer.log.lock()[..count])
             }));
 
             match target {
