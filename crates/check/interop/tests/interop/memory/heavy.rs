@@ -40,6 +40,9 @@ enum HeavyWorkload {
     OpenStreams,
     /// Interleaves puts that take half of the memory, and may therefore be refused or disconnected.
     ExcessiveWriters,
+    /// Requests so many previous values that the views of waiting responses can fill the memory.
+    /// It may then be disconnected (docs/design/memory.md).
+    ExcessivePreviousValues,
     /// Sends more incomplete requests than fit into the memory, and must be disconnected.
     IncompleteRequests,
 }
@@ -103,6 +106,14 @@ async fn put_concurrently(
     puts.join_all().await.into_iter().flatten().collect()
 }
 
+fn assert_refused_or_disconnected(errors: &[tonic::Status]) {
+    for error in errors {
+        // Only an error of the connection has a source.
+        let is_disconnected = std::error::Error::source(error).is_some();
+        assert!(is_disconnected || error.code() == tonic::Code::ResourceExhausted, "{error:?}");
+    }
+}
+
 async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
     let _calls = start_grpc_calls(endpoint, method, &request, count).await;
     tokio::time::sleep(STALL_DURATION).await;
@@ -141,19 +152,16 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
         }
         HeavyWorkload::PreviousValues => {
             let request = put_request("big".into(), 500_000, true);
-            let errors = put_concurrently(&client, gate_or_soak(3, 10), request).await;
+            let errors = put_concurrently(&client, 3, request).await;
             assert!(errors.is_empty(), "{errors:?}");
         }
         HeavyWorkload::ExcessiveWriters => {
             let request = put_request("big".into(), 1_000_000, false);
-            for error in put_concurrently(&client, 125, request).await {
-                // Only an error of the connection has a source.
-                let is_disconnected = std::error::Error::source(&error).is_some();
-                assert!(
-                    is_disconnected || error.code() == tonic::Code::ResourceExhausted,
-                    "{error:?}"
-                );
-            }
+            assert_refused_or_disconnected(&put_concurrently(&client, 125, request).await);
+        }
+        HeavyWorkload::ExcessivePreviousValues => {
+            let request = put_request("big".into(), 500_000, true);
+            assert_refused_or_disconnected(&put_concurrently(&client, 10, request).await);
         }
         HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
@@ -270,6 +278,7 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
     }
 
     for mix in mixes {
+        println!("{mix:?}");
         let is_done = Arc::new(AtomicBool::new(false));
         let start_time = Instant::now();
         let light_client =
@@ -290,10 +299,8 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
             .iter()
             .map(|node| peak_anonymous_mib(node.pid().expect("the member is running")))
             .max();
-        println!(
-            "{mix:?}: {:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB",
-            start_time.elapsed()
-        );
+        let duration = start_time.elapsed();
+        println!("took {duration:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB");
         assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
     }
 
@@ -323,11 +330,12 @@ fn connection_whose_incomplete_requests_exceed_memory_limit_is_closed() {
 }
 
 #[test]
-#[ignore = "soak: sends 1.2 GB"]
+#[ignore = "soak: sends 3 GB"]
 fn soak_interleaved_puts_that_exceed_memory_limit_do_not_affect_light_client() {
     let excessive_writers = vec![(HeavyWorkload::ExcessiveWriters, 3)];
+    let excessive_previous_values = vec![(HeavyWorkload::ExcessivePreviousValues, 60)];
     let ordinary_writers = vec![(HeavyWorkload::Writers, 96), (HeavyWorkload::Lists, 6)];
-    run_workload_mixes(1, &[excessive_writers, ordinary_writers]);
+    run_workload_mixes(1, &[excessive_writers, excessive_previous_values, ordinary_writers]);
 }
 
 #[test]
