@@ -264,7 +264,8 @@ fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]
 fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]) {
     let cluster = spec
         .flag("--quota-backend-bytes=-1")
-        .flag("--election-timeout=5000")
+        // The request timeout grows with this, and must outlast a queue of 100 MB on a slow disk.
+        .flag("--election-timeout=20000")
         .mainstay_flag(&format!("--limits=memory-bytes={MEMORY_LIMIT_MIB}MiB"))
         .start();
     let endpoints: Vec<_> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
