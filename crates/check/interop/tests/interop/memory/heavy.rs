@@ -15,7 +15,9 @@ use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 use tokio::task::JoinSet;
 
-use super::support::{connect, peak_anonymous_mib, preload_for_16_shards, put_request};
+use super::support::{
+    connect, peak_anonymous_mib, preload_for_16_shards, put_request, reset_peak_rss,
+};
 use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
 const MEMORY_LIMIT_MIB: u64 = 256;
@@ -278,6 +280,7 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
             .expect("the put succeeds");
     }
 
+    let pids = cluster.nodes.iter().map(|node| node.pid().expect("the member is running"));
     for mix in mixes {
         println!("{mix:?}");
         let is_done = Arc::new(AtomicBool::new(false));
@@ -295,14 +298,11 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
         is_done.store(true, Ordering::Relaxed);
         let max_latency = runtime.block_on(light_client).expect("the light client is served");
 
-        let peak_mib = cluster
-            .nodes
-            .iter()
-            .map(|node| peak_anonymous_mib(node.pid().expect("the member is running")))
-            .max();
+        let peak_mib = pids.clone().map(peak_anonymous_mib).max();
         let duration = start_time.elapsed();
         println!("took {duration:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB");
         assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
+        pids.clone().for_each(reset_peak_rss);
     }
 
     let http_client = http::TestHttpClient::tcp(&endpoints[0].replace("http://", ""), TIMEOUT);

@@ -56,6 +56,13 @@ pub(super) fn peak_anonymous_mib(pid: u32) -> u64 {
     peak_rss_mib(pid) - read_status_mib(pid, "RssFile:").expect("the member is running")
 }
 
+/// Resets the peak RSS. If the kernel has reclaimed pages of the executable since an earlier peak,
+/// [`peak_anonymous_mib`] would count them as anonymous memory.
+pub(super) fn reset_peak_rss(pid: u32) {
+    // See proc_pid_clear_refs(5).
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("the member is running");
+}
+
 /// Returns the anonymous memory of a process, or `None` if it has exited.
 pub(super) fn anonymous_mib(pid: u32) -> Option<u64> {
     read_status_mib(pid, "RssAnon:")
