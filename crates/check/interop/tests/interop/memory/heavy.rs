@@ -302,7 +302,9 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
         let duration = start_time.elapsed();
         println!("took {duration:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB");
         assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
-        pids.clone().for_each(reset_peak_rss);
+        for pid in pids.clone() {
+            reset_peak_rss(pid);
+        }
     }
 
     let http_client = http::TestHttpClient::tcp(&endpoints[0].replace("http://", ""), TIMEOUT);
