@@ -20,6 +20,15 @@ fn voter_ids(fixture: &OperatorFixture) -> Vec<String> {
         .collect()
 }
 
+/// Returns the names of the ready `etcd-NODE` pods in the output of `kubectl get pods`.
+fn ready_etcd_pods(pod_table: &str) -> Vec<&str> {
+    pod_table
+        .lines()
+        .filter(|line| line.starts_with("etcd-node-") && line.contains(" 1/1 "))
+        .filter_map(|line| line.split(' ').next())
+        .collect()
+}
+
 /// Takes a manual backup for [`run_restore_runbook`].
 pub(crate) fn take_manual_backup(fixture: &OperatorFixture) {
     fixture.create_secret("before");
@@ -86,10 +95,9 @@ pub(crate) fn run_restore_runbook(fixture: &mut OperatorFixture, component_count
     }
     let list_pods =
         || fixture.testbed.run_as_admin("kubectl get pods -n openshift-etcd | grep etcd");
-    let recovery_pod_prefix = "etcd-node-1 ";
-    eventually("one pod", list_pods, |pods| {
-        pods.lines().count() == 1 && pods.starts_with(recovery_pod_prefix)
-    });
+    // A pod that was not ready or not yet renamed during the backup stays until its host is back.
+    eventually("one ready pod", list_pods, |pods| ready_etcd_pods(pods) == ["etcd-node-1"]);
+    print_progress(&list_pods());
     let etcd_pid = hosts[0].pids("etcd");
     assert_eq!(voter_ids(fixture).len(), 1);
     // Disable scheduled backups: the restored state may still request one every second.
@@ -121,8 +129,10 @@ pub(crate) fn run_restore_runbook(fixture: &mut OperatorFixture, component_count
         assert_eq!(hosts[0].pids("etcd"), etcd_pid, "the only API server's member restarted");
     }
 
-    // Step 13: verify that all members have rejoined.
-    eventually("three pods", list_pods, |pods| pods.matches("Running").count() == 3);
+    // Step 13: verify that all members have rejoined, and that no pod is left from the backup.
+    eventually("three ready pods and no others", list_pods, |pods| {
+        ready_etcd_pods(pods).len() == 3 && pods.lines().count() == 3
+    });
     assert_eq!(voter_ids(fixture).len(), 3);
     hosts[2].run("test -f /var/lib/etcd/replaced-*/member/snap/db");
     for (host_index, host) in hosts.iter().enumerate() {
