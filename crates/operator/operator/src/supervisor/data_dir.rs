@@ -79,8 +79,11 @@ impl SupervisedDataDir {
     /// Returns the history of the member's data, or `None` if the WAL does not name its cluster.
     pub(super) fn read_history(&self) -> Option<ClusterHistory> {
         let cluster_id = self.read_wal_metadata().ok()?.cluster.0;
+        // The current term says nothing about the data, because any message can raise it.
         let term = match self.read_log() {
-            Ok((_, replay)) => replay.hard_state.term.0,
+            Ok((snapshot, replay)) => {
+                replay.entries.last().map_or(snapshot.term, |entry| entry.term).0
+            }
             Err(_) => self.read_db_number(meta::TERM).unwrap_or(0),
         };
         Some(ClusterHistory { cluster_id, epoch: term / TERMS_PER_EPOCH })
@@ -245,4 +248,35 @@ fn log_old_data_location(directory: &Path) {
          and have taken a backup",
         directory.display()
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_raft::{Entry, EntryKind, HardState};
+    use mainstay_testing::TestDirectory;
+    use mainstay_types::{Index, Term};
+
+    use super::*;
+
+    #[test]
+    fn history_ignores_term_that_member_only_heard_from_recovered_cluster() {
+        let directory = TestDirectory::new("supervisor-history");
+        let data_dir = SupervisedDataDir::new(directory.path());
+        fs::create_dir_all(data_dir.snap_dir()).unwrap();
+        let metadata = WalMetadata { member: MemberId(1), cluster: ClusterId(7) };
+        let mut wal = Wal::create(Arc::new(OsDisk), &data_dir.wal_dir(), metadata).unwrap();
+
+        let entry = Entry {
+            term: Term(TERMS_PER_EPOCH),
+            index: Index(1),
+            kind: EntryKind::Normal,
+            data: Default::default(),
+        };
+        let hard_state =
+            HardState { term: Term(2 * TERMS_PER_EPOCH), vote: MemberId(0), commit: Index(1) };
+        wal.save(Some(&hard_state), &[entry], true).unwrap();
+        wal.close().unwrap();
+
+        assert_eq!(data_dir.read_history(), Some(ClusterHistory { cluster_id: 7, epoch: 1 }));
+    }
 }
