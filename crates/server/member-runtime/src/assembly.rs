@@ -200,6 +200,7 @@ impl AssembledMember {
             hooks,
             peer_compatibility: PeerCompatibility::default(),
             initial_members: if is_new { options.bootstrap.members() } else { &[] }.to_vec(),
+            startup_removals: booted.unapplied_removals,
             options,
         });
         init_shared(&shared, booted.needs_snapshot);

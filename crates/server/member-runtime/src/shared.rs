@@ -3,6 +3,7 @@
 //! [`Shared`] contains no bare lock or atomic. Each mutable value belongs to a type that keeps it
 //! private, and the methods here only combine several of those types.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::prost::Message as _;
 use mainstay_raft::LogRead;
 use mainstay_sync::queue::Sender;
-use mainstay_types::Term;
+use mainstay_types::{MemberId, Term};
 
 use crate::RuntimeOptions;
 use crate::admission::Admission;
@@ -52,6 +53,8 @@ pub(crate) struct Shared {
     /// Initial members of a new cluster. The transport connects to them until the log has added
     /// them to the membership.
     pub(crate) initial_members: Vec<Member>,
+    /// The members whose removal was committed, but not applied, when this member started.
+    pub(crate) startup_removals: BTreeSet<MemberId>,
 
     // The environment, which the simulator replaces.
     pub(crate) clock: Arc<dyn Clock>,

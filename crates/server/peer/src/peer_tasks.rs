@@ -20,7 +20,8 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
     let old_table = shared.table.load();
     let mut new_table = PeerTable::default();
 
-    for member in membership.members().filter(|member| member.id != local_id) {
+    let is_peer = |id: MemberId| id != local_id && !shared.local_member().is_removed(id);
+    for member in membership.members().filter(|member| is_peer(member.id)) {
         let id = member.id;
         let urls = &member.peer_urls;
         let peer = match old_table.peers.get(&id) {

@@ -5,12 +5,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use mainstay_cli::etcdutl::TERMS_PER_EPOCH;
+use mainstay_env_os::OsDisk;
 use mainstay_interop::cluster::ClusterSpec;
 use mainstay_interop::load::{Load, LoadOptions};
 use mainstay_interop::{
-    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, UpstreamVersion, mainstay_binary,
-    require_upstream_binary,
+    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, UpstreamVersion, development_binary,
+    mainstay_binary, require_upstream_binary,
 };
+use mainstay_testing::EtcdProcess;
+use mainstay_wal::SnapshotRecord;
 
 use crate::etcdctl_line::CommandOutput;
 use crate::long_timeouts;
@@ -368,4 +372,31 @@ fn etcdutl_recover_restores_upstream_cluster_after_quorum_loss() {
 #[test]
 fn etcdutl_recover_restores_mainstay_cluster_after_quorum_loss() {
     assert_recovers_from_quorum_loss(EtcdKind::Mainstay, &[EtcdKind::Mainstay, EtcdKind::Mainstay]);
+}
+
+/// If the former peers adopted the recovered member's term, their supervisors would take them for
+/// part of its history, and set aside writes that only they have.
+#[test]
+fn recovered_member_rejects_former_peers_before_it_applies_their_removal() {
+    let mut cluster = ClusterSpec::unmixed("etcdutl-former-peers", EtcdKind::Mainstay, 3).start();
+    cluster.stop(2);
+    let data_dir = cluster.nodes[2].data_dir().to_string_lossy().into_owned();
+    let old_dir = format!("{data_dir}.old");
+    fs::rename(&data_dir, &old_dir).unwrap();
+    run_etcdutl_ok(&["recover", &old_dir, "--to", &data_dir, "--apply"]);
+
+    cluster.nodes[2].binary = Some(development_binary("etcd"));
+    let mut command = cluster.nodes[2].command(&[]);
+    command.env("GOFAIL_FAILPOINTS", r#"beforeApplyOneConfChange=sleep("1h")"#);
+    let log_path = cluster.directory().join("recovered.log");
+    let _recovered_member = EtcdProcess::spawn_with_log_file(command, &log_path);
+
+    for former_peer in 0..2 {
+        cluster.wait_for_exit(former_peer);
+        let node = &cluster.nodes[former_peer];
+        assert!(node.log().contains("permanently removed"), "{}", node.log_tail());
+        let wal_dir = node.data_dir().join("member/wal");
+        let replay = mainstay_wal::read(&OsDisk, &wal_dir, &SnapshotRecord::default()).unwrap();
+        assert!(replay.hard_state.term.0 < TERMS_PER_EPOCH, "{:?}", replay.hard_state);
+    }
 }

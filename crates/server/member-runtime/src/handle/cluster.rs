@@ -171,8 +171,12 @@ impl MemberHandle {
     }
 
     /// Returns whether this id belonged to a removed member. Such an id may never join again.
+    ///
+    /// Removals that startup has yet to apply count too. After `etcdutl recover` or
+    /// `--force-new-cluster`, those members can still elect a leader with a conflicting log.
     pub fn is_removed(&self, member: MemberId) -> bool {
-        self.shared.published.membership().is_removed(member)
+        self.shared.startup_removals.contains(&member)
+            || self.shared.published.membership().is_removed(member)
     }
 
     /// Stops this member, because a peer reported that it was removed from the cluster.

@@ -10,6 +10,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,6 +68,8 @@ pub struct BootedMember {
     /// Whether the member stopped after an upgrade from etcd 3.5, but before taking the snapshot
     /// that must follow the upgrade.
     pub needs_snapshot: bool,
+    /// The members whose removal is committed, but not applied yet.
+    pub unapplied_removals: BTreeSet<MemberId>,
 }
 
 /// Hooks that let tests and the simulator adjust and observe [`boot`].
@@ -538,6 +541,7 @@ impl BootContext<'_> {
             applied_index: Index(0),
             is_new: true,
             needs_snapshot: false,
+            unapplied_removals: BTreeSet::new(),
         })
     }
 
@@ -627,6 +631,9 @@ impl BootContext<'_> {
             &mut hard_state,
         )?;
 
+        let unapplied_removals =
+            find_unapplied_removals(&state_machine, &replay.entries, hard_state.commit)?;
+
         let mut config = self.raft_node_config(identity.member);
         config.raft.lost_promises_until = lost_promises_until;
         config.raft.applied = applied_index;
@@ -648,6 +655,7 @@ impl BootContext<'_> {
             applied_index,
             is_new: false,
             needs_snapshot,
+            unapplied_removals,
         })
     }
 
@@ -813,6 +821,18 @@ fn initial_conf_state(state_machine: &StateMachine, snapshot: Option<&Snapshot>)
         }
         _ => state_machine.conf_state(),
     }
+}
+
+/// Returns the members that applying `entries` up to `commit_index` will remove.
+fn find_unapplied_removals(
+    state_machine: &StateMachine,
+    entries: &[Entry],
+    commit_index: Index,
+) -> Result<BTreeSet<MemberId>, BootError> {
+    let committed_count = entries.partition_point(|entry| entry.index <= commit_index);
+    let committed_membership = state_machine.membership_after(&entries[..committed_count])?;
+    let is_unapplied = |id: &MemberId| !state_machine.membership().is_removed(*id);
+    Ok(committed_membership.removed_ids().filter(is_unapplied).collect())
 }
 
 /// Returns whether the snapshot that must follow an upgrade from etcd 3.5 is still missing. It is

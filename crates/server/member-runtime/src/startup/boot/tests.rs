@@ -15,7 +15,7 @@ use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 use mainstay_wal::{SnapshotRecord, Wal, WalMetadata, WalOptions, snap};
 
-use super::{BootError, BootHooks, BootedMember, boot};
+use super::{BootError, BootHooks, BootedMember, boot, find_unapplied_removals};
 use crate::RuntimeOptions;
 use crate::startup::force_new_cluster::{LoadedLog, rewrite_log};
 use crate::startup::log::OpenedLog;
@@ -180,19 +180,43 @@ fn empty_state_machine() -> StateMachine {
     boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("the member boots").state_machine
 }
 
+fn add_member(id: MemberId, is_learner: bool) -> MembershipChange {
+    let peer_urls = vec![format!("http://{id}:2380")];
+    MembershipChange::Add(Member { id, peer_urls, is_learner, ..Member::default() })
+}
+
+fn to_entries(changes: &[MembershipChange]) -> Vec<Entry> {
+    let to_entry = |(index, change): (u64, &MembershipChange)| {
+        let data = change.encode(0).encode_to_vec().into();
+        Entry { index: Index(index), term: Term(1), kind: EntryKind::ConfChange, data }
+    };
+    (1..).zip(changes).map(to_entry).collect()
+}
+
+/// A peer exits when it is told that it was removed, so the removal must be certain.
+#[test]
+fn startup_ignores_uncommitted_and_rejected_removals() {
+    let entries = to_entries(&[
+        add_member(MemberId(1), false),
+        // Removing the last voter is rejected.
+        MembershipChange::Remove(MemberId(1)),
+        add_member(MemberId(2), false),
+        MembershipChange::Remove(MemberId(2)),
+    ]);
+    let state_machine = empty_state_machine();
+    let find_removals = |commit_index| {
+        find_unapplied_removals(&state_machine, &entries, commit_index).expect("the log is valid")
+    };
+
+    assert!(find_removals(Index(3)).is_empty());
+    assert_eq!(find_removals(Index(4)), [MemberId(2)].into());
+}
+
 /// The membership must account for configuration changes that were rejected or not yet applied.
 #[test]
 fn force_new_cluster_makes_local_learner_the_only_voter() {
     let voter_id = MemberId(1);
     let local_id = MemberId(2);
-    let add_member = |id: MemberId, is_learner| {
-        let peer_urls = vec![format!("http://{id}:2380")];
-        MembershipChange::Add(Member { id, peer_urls, is_learner, ..Member::default() })
-    };
-    let to_entry = |(index, change): (u64, MembershipChange)| {
-        let data = change.encode(0).encode_to_vec().into();
-        Entry { index: Index(index), term: Term(1), kind: EntryKind::ConfChange, data }
-    };
 
     // Removing the last voter is rejected, and the learner is not in the database yet.
     let changes = [
@@ -200,7 +224,7 @@ fn force_new_cluster_makes_local_learner_the_only_voter() {
         MembershipChange::Remove(voter_id),
         add_member(local_id, true),
     ];
-    let mut entries: Vec<Entry> = (1..).zip(changes).map(to_entry).collect();
+    let mut entries = to_entries(&changes);
     let metadata = WalMetadata { member: local_id, cluster: ClusterId(2) };
     let mut wal = Wal::create(Arc::new(SimDisk::new(1)), &options("/m").wal_path(), metadata)
         .expect("the WAL is created");
