@@ -510,11 +510,9 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
     }
     let start_revision = delete_range(&connect(&member).await, "etcd-v2/", "etcd-v20").await;
 
-    let key = "\0".into();
-    let range_end = "\0".into();
     let create_request = pb::WatchCreateRequest {
-        key,
-        range_end,
+        key: "\0".into(),
+        range_end: "\0".into(),
         start_revision,
         prev_kv: true,
         ..Default::default()
@@ -533,7 +531,7 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
         let mut unread_streams: Vec<Box<dyn std::any::Any>> = Vec::new();
         let is_waiting = || read_metric(&member, WAITING_RESPONSES) > 0;
         let has_closed_client = || read_refusal_count(&member, "stall-seconds") > 0;
-        while !is_waiting() && !has_closed_client() {
+        while !has_closed_client() {
             assert!(unread_streams.len() < 12, "{protocol} uses more memory than the limit");
             let count_sent_events = || read_metric(&member, "etcd_debugging_mvcc_events_total");
             let events_before = count_sent_events();
@@ -554,9 +552,13 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
                 "websocket" => Box::new(start_websocket_watch(&member, &json_request).await),
                 _ => Box::new(start_http_request(&member, &v2_request, "").await),
             });
-            until("the stream has its response or waits", || {
-                count_sent_events() > events_before || is_waiting()
+            // A wait alone does not show that memory is full: the allocator may still return some.
+            let mut has_waited = false;
+            until("the stream has its response, or a client is closed", || {
+                has_waited |= is_waiting();
+                count_sent_events() > events_before || has_closed_client()
             });
+            eprintln!("{protocol}: waited: {has_waited}, closed a client: {}", has_closed_client());
         }
 
         let result =
@@ -567,7 +569,6 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
         );
         let response = tokio::time::timeout(TIMEOUT, responses.message()).await.expect(protocol);
         assert!(response.expect("the stream is open").expect("a response").encoded_len() > 8 << 20);
-        assert!(has_closed_client(), "{protocol} has reserved nothing");
         member.kill();
     }
 }
