@@ -111,6 +111,11 @@ fn s3_archive_reloads_credentials_and_uses_multipart_upload() {
     fixture.run_archive("verify").unwrap();
     member.stop();
 
+    // S3 dates objects in whole seconds, and `prune` needs to see which timeline was written last.
+    let read_clock_secs = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let stop_time_secs = read_clock_secs();
+    until("the next second", || read_clock_secs() > stop_time_secs);
+
     let restored_member = fixture.member_spec("new").flag("--archive-restore=required").run();
     assert_eq!(run_etcdctl(&restored_member.endpoint(), "get key"), "key\nvalue\n");
     fixture.wait_until_archived(current_revision(&restored_member.endpoint()));
