@@ -22,11 +22,13 @@ COPY . .
 # The Cargo profile. `dev` compiles sooner, but runs slower.
 ARG PROFILE=release
 # `--target` keeps Cargo from linking build scripts and macros statically as well.
+# `--config` leaves out the failpoints, which `dev` would otherwise have.
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
   --mount=type=cache,target=/mainstay/target,sharing=locked \
   target=$(rustc --print host-tuple) \
   && CARGO_INCREMENTAL=0 RUSTFLAGS=-Ctarget-feature=+crt-static \
     cargo build --locked --profile "$PROFILE" --target "$target" \
+    --config "profile.$PROFILE.package.mainstay-failpoints.debug-assertions=false" \
     -p mainstay-etcd -p mainstay-etcdctl -p mainstay-etcdutl -p mainstay-operator \
   && if [ "$PROFILE" = dev ]; then cd "target/$target/debug"; else cd "target/$target/$PROFILE"; fi \
   && install -D --strip -t /rootfs/usr/local/bin etcd etcdctl etcdutl mainstay-operator

@@ -44,6 +44,7 @@ jobs:
         with:
           tool: cargo-nextest
       - run: bash .ci/test basic
+      - run: bash .ci/shared-libraries
       - run: bash .ci/sim
 
   tests-with-tools:

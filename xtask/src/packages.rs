@@ -117,8 +117,7 @@ pub(crate) fn build_binaries(flags: &PackageFlags, with_failpoints: bool) -> any
         if with_failpoints {
             let target_dir = target_directory()?;
             let _lock = lock_profile(&target_dir, &flags.profile)?;
-            let cargo_args = ["--bin=etcd", "--features=mainstay-etcd/failpoints"];
-            let directory = binaries::build(build.arch, &flags.profile, &target_dir, &cargo_args)?;
+            let directory = binaries::build(build.arch, &flags.profile, &target_dir, true)?;
             binaries::strip(&directory.join("etcd"), "etcd", build.arch, &build.binaries_dir)?;
         }
         eprintln!("{}", build.binaries_dir.display());
@@ -191,7 +190,7 @@ impl ArchBuild {
             directory.clone()
         } else {
             _lock = lock_profile(&target_dir, &flags.profile)?;
-            binaries::build(arch, &flags.profile, &target_dir, &[])?
+            binaries::build(arch, &flags.profile, &target_dir, false)?
         };
 
         let output_dir = flags.to.clone().unwrap_or_else(|| target_dir.join("packages"));

@@ -18,15 +18,22 @@ pub(super) const BINARIES: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "mainstay-
 pub(super) const CARGO_PACKAGE_FLAGS: [&str; 4] =
     ["-pmainstay-etcd", "-pmainstay-etcdctl", "-pmainstay-etcdutl", "-pmainstay-operator"];
 
-/// Builds the binaries with the given Cargo profile and returns their directory.
+/// Builds the binaries with the given Cargo profile and returns their directory. Whether they have
+/// failpoints does not depend on the profile.
 pub(super) fn build(
     arch: Arch,
     profile: &str,
     target_dir: &Path,
-    cargo_args: &[&str],
+    with_failpoints: bool,
 ) -> anyhow::Result<PathBuf> {
     let mut cargo = static_build_command(arch, target_dir)?;
-    cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS).args(cargo_args);
+    cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS);
+    cargo.arg("--config").arg(format!(
+        "profile.{profile}.package.mainstay-failpoints.debug-assertions={with_failpoints}"
+    ));
+    if with_failpoints {
+        cargo.arg("--bin=etcd");
+    }
     run_tool(cargo.envs(cross_compile_env(arch)?))?;
 
     let profile_dir = if matches!(profile, "dev" | "test") { "debug" } else { profile };

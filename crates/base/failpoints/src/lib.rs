@@ -3,11 +3,15 @@
 //! Any crate may contain failpoints, so this crate depends on no other.
 //!
 //! [`fail_point!`] marks such a place. With [`fail_value!`], the test can also inject an error.
-//! [`fail_delay!`] is for tasks that must not block their thread. Without the `on` feature, the
-//! macros generate no code. With it, a failpoint costs one atomic load while none is enabled.
+//! [`fail_delay!`] is for tasks that must not block their thread.
 //!
-//! A dev-dependency of `mainstay-etcd` enables the feature in every build of the workspace's tests.
-//! Only the `etcd` binary calls [`init_from_env`], so no failpoint triggers in other programs.
+//! Failpoints exist only if this crate is compiled with debug assertions. Otherwise the macros
+//! generate no code. A Cargo feature would make the tests compile every dependent crate again, and
+//! could reach a release through feature unification. `cargo xtask` and the Dockerfile override the
+//! setting for this crate, so that no package has failpoints, whatever its profile.
+//!
+//! A failpoint costs one atomic load while none is enabled. Only the `etcd` binary calls
+//! [`init_from_env`], so no failpoint triggers in other programs.
 //!
 //! A *term* is gofail's word for an expression that says what a failpoint does. It is unrelated to
 //! Raft terms.
@@ -22,29 +26,32 @@
 //! | `25%TERM` | applies the term with 25% probability, and otherwise the next one in the chain |
 //! | `A->B` | a chain: applies B when A no longer applies |
 
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 mod points;
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 mod server;
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 mod terms;
 
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 pub use points::{NAMES, delay, hit};
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 pub use server::init_from_env;
 
-/// Lets a test control the failpoints of this process. Does nothing without the `on` feature.
+/// Whether this build has failpoints. The simulator's planted bugs depend on the same switch.
+pub const IS_COMPILED_IN: bool = cfg!(debug_assertions);
+
+/// Lets a test control the failpoints of this process. Does nothing in a release.
 ///
 /// # Errors
-/// Never fails without the `on` feature.
-#[cfg(not(feature = "on"))]
+/// Never fails in a release.
+#[cfg(not(debug_assertions))]
 pub fn init_from_env() -> std::io::Result<()> {
     Ok(())
 }
 
 /// Marks a place where a test can crash or delay the member.
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 #[macro_export]
 macro_rules! fail_point {
     ($name:literal) => {{
@@ -53,16 +60,15 @@ macro_rules! fail_point {
     }};
 }
 
-/// Marks a place where a test can crash or delay the member. Generates no code without the `on`
-/// feature.
-#[cfg(not(feature = "on"))]
+/// Marks a place where a test can crash or delay the member. Generates no code in a release.
+#[cfg(not(debug_assertions))]
 #[macro_export]
 macro_rules! fail_point {
     ($name:literal) => {{}};
 }
 
 /// Like [`fail_point!`], but evaluates to an `Option<String>` that describes an injected error.
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 #[macro_export]
 macro_rules! fail_value {
     ($name:literal) => {
@@ -70,8 +76,8 @@ macro_rules! fail_value {
     };
 }
 
-/// Like [`fail_point!`], but evaluates to an injected error. Always `None` without feature `on`.
-#[cfg(not(feature = "on"))]
+/// Like [`fail_point!`], but evaluates to an injected error. Always `None` in a release.
+#[cfg(not(debug_assertions))]
 #[macro_export]
 macro_rules! fail_value {
     ($name:literal) => {
@@ -81,7 +87,7 @@ macro_rules! fail_value {
 
 /// Like [`fail_point!`], for a task that must not block its thread. Evaluates to an
 /// `Option<Duration>` for which the task must sleep.
-#[cfg(feature = "on")]
+#[cfg(debug_assertions)]
 #[macro_export]
 macro_rules! fail_delay {
     ($name:literal) => {
@@ -89,8 +95,8 @@ macro_rules! fail_delay {
     };
 }
 
-/// Like [`fail_point!`], but evaluates to a delay. Always `None` without feature `on`.
-#[cfg(not(feature = "on"))]
+/// Like [`fail_point!`], but evaluates to a delay. Always `None` in a release.
+#[cfg(not(debug_assertions))]
 #[macro_export]
 macro_rules! fail_delay {
     ($name:literal) => {

@@ -34,7 +34,7 @@ impl ContainerImages {
     pub(crate) fn build(realkube: &Realkube, initial_etcd: &InitialEtcd) -> ContainerImages {
         let image_dir = realkube.directory.join("images");
         let mut xtask = Command::new(workspace_binaries::development_binary("xtask"));
-        xtask.current_dir(REPOSITORY).args(["image", "--root=/", "--profile=test"]);
+        xtask.current_dir(REPOSITORY).args(["image", "--root=/", "--profile=dev"]);
         if let Some(binary_dir) = std::env::var_os("MAINSTAY_OURS") {
             xtask.arg("--programs").arg(binary_dir);
         }

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::Parser;
 use mainstay_sim::{Bug, SimFailure, SimOptions, SimStats, run};
 
@@ -107,6 +107,7 @@ fn parse_thread_count(text: &str) -> anyhow::Result<u64> {
 }
 
 fn parse_bug(name: &str) -> anyhow::Result<Bug> {
+    ensure!(cfg!(debug_assertions), "only a debug build can plant bugs; use `.ci/bin sim`");
     Bug::parse(name).context("unknown bug; use --bugs to list the valid names")
 }
 
@@ -156,8 +157,8 @@ fn run_seed(args: &RunArgs, seed: u64, totals: &Mutex<RunTotals>) {
             let minutes_flag =
                 if minutes == 5 { String::new() } else { format!(" --minutes {minutes}") };
             print_line(&format!(
-                "FAILED seed {seed} after {} good ones: {}\n  cargo run --profile test \
-                 -p mainstay-sim --bin sim -- --seed {seed}{minutes_flag}{bug_flag}",
+                "FAILED seed {seed} after {} good ones: {}\n  .ci/bin sim \
+                 --seed {seed}{minutes_flag}{bug_flag}",
                 totals.stats.get("seeds"),
                 failure.message
             ));

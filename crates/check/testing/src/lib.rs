@@ -10,12 +10,10 @@
 //! [`require_tool`], [`require_env_path`] or [`unshare_command`], which fail the test with a remedy
 //! if one is missing.
 
-#[cfg(feature = "ca")]
 pub mod ca;
 mod cgroup;
 mod directory;
 mod etcd_process;
-#[cfg(feature = "grpc")]
 pub mod grpc;
 mod hosts;
 pub mod http;

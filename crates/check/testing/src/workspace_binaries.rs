@@ -40,20 +40,15 @@ pub fn development_binary(name: &str) -> PathBuf {
 }
 
 /// Builds the binaries into `directory` (`target/PROFILE`) unless they are up to date.
-///
-/// The build enables the same features as `cargo test --workspace`: the union of what all packages
-/// and tests need. With any other set, Cargo would recompile the dependencies.
 fn build_binaries(directory: &Path) -> io::Result<()> {
     let binaries = ["etcd", "etcdctl", "etcdutl", "mainstay-operator", "xtask"];
     let mut command = Command::new(env!("CARGO"));
     command.args(["build", "--quiet", "--locked", "--workspace"]);
     command.args(binaries.iter().flat_map(|name| ["--bin", name]));
-    // Cargo enables the features of dev-dependencies only when it builds a test.
-    command.args(["--test", "raft"]);
 
-    // The `test` profile builds into `debug`; other directories are named after their profile.
+    // The `dev` profile builds into `debug`; other directories are named after their profile.
     let profile = directory.file_name().filter(|name| *name != "debug");
-    command.arg("--profile").arg(profile.unwrap_or("test".as_ref()));
+    command.arg("--profile").arg(profile.unwrap_or("dev".as_ref()));
 
     let target_dir = directory.parent().unwrap_or(directory);
     let workspace_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");

@@ -4,7 +4,7 @@
 //!
 //! A *planted bug* omits one [`SafetyStep`], to verify that the simulator detects the resulting
 //! failure. When reading the rest of this crate, treat every `has_planted_bug(..)` call as `false`:
-//! without the `simulation` feature it is a constant.
+//! in a build without failpoints, such as a release, it is a constant.
 
 use mainstay_apply::{AppliedEntry, StateMachine};
 use mainstay_raft::Entry;
@@ -43,7 +43,6 @@ pub trait RuntimeHooks: Send + Sync {
     }
 
     /// Returns whether to plant a bug by omitting the given step.
-    #[cfg(feature = "simulation")]
     fn omits_step(&self, _step: SafetyStep) -> bool {
         false
     }
@@ -51,15 +50,8 @@ pub trait RuntimeHooks: Send + Sync {
 
 impl dyn RuntimeHooks + '_ {
     /// Returns whether the simulator has planted the bug that omits `step`.
-    #[cfg(feature = "simulation")]
     pub(crate) fn has_planted_bug(&self, step: SafetyStep) -> bool {
-        self.omits_step(step)
-    }
-
-    /// Always returns `false`, so that released binaries contain no planted bugs.
-    #[cfg(not(feature = "simulation"))]
-    pub(crate) fn has_planted_bug(&self, _step: SafetyStep) -> bool {
-        false
+        mainstay_failpoints::IS_COMPILED_IN && self.omits_step(step)
     }
 }
 

@@ -1,8 +1,9 @@
-//! Tests the failpoints of the test build: a running member hits and counts every failpoint, and
+//! Tests the failpoints of the debug build: a running member hits and counts every failpoint, and
 //! its HTTP API behaves like gofail's.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -181,6 +182,43 @@ fn failpoint_names() -> &'static [String] {
         let member = FailpointsMember::start(directory.path(), "m1", "", &[]);
         member.hit_counts().into_keys().collect()
     })
+}
+
+/// Returns the TCP ports on which the process `pid` listens.
+fn list_listening_ports(pid: u32) -> BTreeSet<u16> {
+    const LISTEN_STATE: &str = "0A";
+
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).expect("the process runs");
+    let open_files: BTreeSet<PathBuf> =
+        descriptors.flatten().filter_map(|entry| fs::read_link(entry.path()).ok()).collect();
+
+    let mut ports = BTreeSet::new();
+    for table_name in ["tcp", "tcp6"] {
+        let table = fs::read_to_string(format!("/proc/net/{table_name}")).unwrap_or_default();
+        for line in table.lines().skip(1) {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let socket = PathBuf::from(format!("socket:[{}]", fields[9]));
+            if fields[3] == LISTEN_STATE && open_files.contains(&socket) {
+                let (_, port) = fields[1].split_once(':').expect("an address has a port");
+                ports.insert(u16::from_str_radix(port, 16).expect("a port is hexadecimal"));
+            }
+        }
+    }
+    ports
+}
+
+#[test]
+fn debug_build_opens_failpoint_port_only_on_request() {
+    let directory = TestDirectory::new("failpoints-ports");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("plain.etcd"))
+        .with_development_binary();
+    let process = EtcdProcess::spawn_with_log_file(spec.command(), &spec.log_path());
+    process.wait_healthy(&format!("127.0.0.1:{}", spec.ports.client));
+    assert_eq!(list_listening_ports(process.pid()), [spec.ports.client, spec.ports.peer].into());
+
+    let member = FailpointsMember::start(directory.path(), "m1", "", &[]);
+    let expected_ports = [member.client_port, member.peer_port, member.failpoints_port];
+    assert_eq!(list_listening_ports(member.process.pid()), expected_ports.into());
 }
 
 #[test]

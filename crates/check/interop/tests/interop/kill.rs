@@ -10,7 +10,7 @@ fn acknowledged_writes_survive_kills() {
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--snapshot-count=200");
 
-    // For a longer run, use `cargo run --profile test -p mainstay-interop --bin kill`.
+    // For a longer run, use `.ci/bin kill`.
     let kill_count = gate_or_soak(8, 20);
     let acknowledged = run_crash_loop(1, &spec, (0..kill_count).map(|index| 1 + index * 37));
     assert!(acknowledged > kill_count, "too few writes were acknowledged");

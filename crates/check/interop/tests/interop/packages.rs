@@ -38,7 +38,7 @@ fn build_package_with_umask(
     let mut xtask = Command::new("sh");
     xtask.args(["-c", r#"umask "$0"; exec "$@""#, umask]).arg(development_binary("xtask"));
     xtask.current_dir(repository_root()).arg(kind);
-    xtask.arg("--profile=test").arg("--to").arg(&output_dir).args(options);
+    xtask.arg("--profile=dev").arg("--to").arg(&output_dir).args(options);
     run_for_stdout(&mut xtask);
     output_dir
 }
@@ -138,6 +138,23 @@ fn packaged_etcd_contains_no_failpoints() {
     // The server, and one failpoint for each of the three macros.
     for name in ["GOFAIL", "raftBeforeSave", "mainstaySkipReadIndex", "beforeSendWatchResponse"] {
         assert!(!strings.contains(name), "the packaged binary contains {name}");
+    }
+}
+
+/// A plain `cargo build --release` lacks the override that `xtask` uses for packages.
+#[test]
+fn only_debug_profile_compiles_failpoints() {
+    let directory = TestDirectory::new("failpoints-profiles");
+    for (profile, output_dir) in [("dev", "debug"), ("release", "release"), ("dist", "dist")] {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["build", "--locked", "--package", "mainstay-failpoints", "--profile", profile]);
+        cargo.arg("--target-dir").arg(directory.path()).current_dir(repository_root());
+        run_for_stdout(&mut cargo);
+
+        let path = directory.path().join(output_dir).join("libmainstay_failpoints.rlib");
+        let library = fs::read(path).expect("the library was built");
+        let has_failpoints = String::from_utf8_lossy(&library).contains("raftBeforeSave");
+        assert_eq!(has_failpoints, profile == "dev", "{profile}");
     }
 }
 

@@ -25,11 +25,10 @@ fn sim_exits_with_1_and_prints_replay_command_when_seed_fails() {
         .find_map(|line| line.strip_prefix("fresh seeds from "))
         .and_then(|text| text.parse().ok())
         .expect("the first seed is printed");
-    let command = output
+    let args_text = output
         .lines()
-        .find(|line| line.contains("--bin sim -- --seed "))
+        .find_map(|line| line.trim().strip_prefix(".ci/bin sim "))
         .unwrap_or_else(|| panic!("no command in {output}"));
-    let (_, args_text) = command.split_once(" -- ").expect("the command has arguments");
     let replay_args: Vec<&str> = args_text.split_whitespace().collect();
     let seed: u64 = replay_args[1].parse().expect("the seed is a number");
     assert!((first_seed..first_seed + 1000).contains(&seed), "{seed} is not a fresh seed");

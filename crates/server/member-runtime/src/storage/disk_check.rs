@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - A thread that is running Raft makes no disk call. That includes closing a file, which frees
-//!   all its blocks if the file has been replaced. Debug builds and the simulator check this.
+//!   all its blocks if the file has been replaced. Debug builds check this.
 
 use std::cell::Cell;
 use std::io;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
 
-const IS_ENABLED: bool = cfg!(any(debug_assertions, test, feature = "simulation"));
+const IS_ENABLED: bool = cfg!(any(debug_assertions, test));
 
 thread_local! {
     static IS_DISK_FORBIDDEN: Cell<bool> = const { Cell::new(false) };
