@@ -3,7 +3,7 @@
 
 use mainstay_raft::{Message, MessageKind, Role};
 use mainstay_raft_node::RaftNode;
-use mainstay_types::Index;
+use mainstay_types::{Index, MemberId, Term};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Bug {
@@ -32,9 +32,50 @@ pub(crate) enum Bug {
     LowestReportedTerm,
     /// A member reports its term before its database has stored a removal.
     ReportBeforeDbCommit,
+    /// A former leader passes on a proposal that is bound to its old term.
+    TermUnchecked,
+    /// A leader checks a proposal's term when it arrives, but not when it leaves the queue.
+    TermCheckedOnArrival,
+    /// A bound proposal lacks the field that makes Mainstay 0.2.0 reject it.
+    PreviousReleaseAccepts,
+    /// A bound proposal is sent to a follower, which makes upstream etcd panic.
+    ProposalToFollower,
+    /// A write is proposed again as soon as there is a new leader.
+    RetryAtLeaderChange,
+    /// A write is proposed again when a later term is committed and its caller is still waiting,
+    /// although the applier has not reached the write yet.
+    RetryBeforeReply,
+    /// A write is proposed again although a snapshot may have contained it.
+    RetryAfterSnapshot,
 }
 
 impl Bug {
+    /// Returns whether this bug decides in the node's place when a write is proposed again.
+    pub(crate) fn replaces_retry_rule(self) -> bool {
+        matches!(self, Bug::RetryAtLeaderChange | Bug::RetryBeforeReply | Bug::RetryAfterSnapshot)
+    }
+
+    /// Alters a bound proposal before `node` sees it.
+    pub(crate) fn alter_received_proposal(self, node: &RaftNode, proposal: &mut Message) {
+        let status = node.status();
+        let is_current = status.role == Role::Leader && status.term == proposal.term;
+        if self == Bug::TermUnchecked || (self == Bug::TermCheckedOnArrival && is_current) {
+            proposal.term = Term(0);
+            proposal.commit = Index(0);
+        }
+    }
+
+    /// Alters a bound proposal that one of three members sends.
+    pub(crate) fn alter_sent_proposal(self, proposal: &mut Message) {
+        match self {
+            Bug::PreviousReleaseAccepts => proposal.commit = Index(0),
+            Bug::ProposalToFollower => {
+                proposal.to = MemberId(1 + 2 + 3 - proposal.from.0 - proposal.to.0);
+            }
+            _ => {}
+        }
+    }
+
     /// Returns the index at which this bug serves a local read without asking Raft.
     pub(crate) fn unconfirmed_read_index(self, node: &RaftNode) -> Option<Index> {
         let status = node.status();

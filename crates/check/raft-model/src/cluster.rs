@@ -181,8 +181,10 @@ impl Cluster {
             }
             let is_oldest =
                 position == 0 || self.link(state.in_flight[position - 1]) != self.link(key);
+            let is_proposal = self.messages.get(key).kind == MessageKind::Prop;
             let faults: &[NetworkFault] = match state.network_faults {
                 0 => &[],
+                _ if is_oldest && is_proposal => &[NetworkFault::Lost],
                 _ if is_oldest => &[NetworkFault::Lost, NetworkFault::Duplicated],
                 _ => &[NetworkFault::Reordered],
             };
@@ -280,6 +282,13 @@ impl Cluster {
             }
         }
 
+        let history = self.histories.get(state.history);
+        let is_misdirected = |message: &Message| {
+            message.is_bound_proposal() && !history.has_led(message.to, message.term)
+        };
+        if transition.output.messages.iter().any(is_misdirected) {
+            return Err(Violation::ProposalMisdirected);
+        }
         if transition.output.has_halted {
             return Err(Violation::MemberHalted);
         }
@@ -303,11 +312,12 @@ impl Cluster {
                 Input::Event(event) => member.handle(event, &mut output),
                 Input::Message(key) => member.receive(self.messages.get(key), &mut output),
                 Input::Sync => member.sync(&mut output),
-                Input::Apply => member.apply(),
+                Input::Apply => member.apply(&mut output),
                 Input::PrepareTermReport => member.prepare_term_report(),
                 Input::WriteMarker(term) => member.write_marker(term),
             }
             member.finish_step(&mut output);
+            member.alter_sent_messages(&mut output.messages);
 
             let messages = output
                 .messages
@@ -349,6 +359,7 @@ impl Cluster {
             let member = self.members.get(key);
             let mut history = self.histories.get(state.history).clone();
             history.record(&member.node, member.applied_index)?;
+            history.record_writes(&member.write_indexes)?;
             Ok(self.histories.intern(history))
         });
         state.history = result?;

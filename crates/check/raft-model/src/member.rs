@@ -1,11 +1,11 @@
 //! A real Raft node, with a disk and an applier that execute its effects in place of the runtime.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, InitialRaftLog,
-    InitialVoter, Message, MessageKind, Role, WriteId,
+    InitialVoter, Message, MessageKind, Role, Snapshot, WriteId,
 };
 use mainstay_raft_node::{Effect, RaftInput, RaftNode, RaftNodeConfig};
 use mainstay_types::{Index, MemberId, Term};
@@ -13,6 +13,9 @@ use mainstay_types::{Index, MemberId, Term};
 use crate::bug::Bug;
 use crate::properties::Milestone;
 use crate::scenario::{Event, Scenario};
+
+/// The content of [`Event::Request`].
+const CLIENT_WRITE: Bytes = Bytes::from_static(b"request");
 
 /// What the rest of the cluster can observe of a member's step.
 #[derive(Default)]
@@ -28,6 +31,8 @@ pub(crate) struct Output {
 #[derive(Clone, Default, Hash)]
 struct Disk {
     hard_state: HardState,
+    /// The index and term of the last snapshot from a leader, which `entries` follow.
+    snapshot: (Index, Term),
     entries: Vec<Entry>,
     db_index: Index,
     db_conf_state: ConfState,
@@ -37,6 +42,7 @@ struct Disk {
 
 #[derive(Clone, Hash)]
 struct PendingWrite {
+    snapshot: Option<Box<Snapshot>>,
     entries: Vec<Entry>,
     hard_state: Option<HardState>,
     write_id: WriteId,
@@ -50,6 +56,12 @@ pub(crate) struct Member {
     pub(crate) applied_index: Index,
     /// Whether the member has lost its log and is waiting for its repair.
     pub(crate) is_down: bool,
+    /// The indexes at which this member has applied the client's write.
+    pub(crate) write_indexes: BTreeSet<Index>,
+    /// The term in which the client sent its write to this member, while it awaits the response.
+    request_term: Option<Term>,
+    is_previous_release: bool,
+    compacts_log: bool,
     disk: Disk,
     pending_writes: VecDeque<PendingWrite>,
     unapplied_entries: VecDeque<Entry>,
@@ -60,10 +72,14 @@ pub(crate) struct Member {
 }
 
 /// Returns the production settings, without the two that suppress elections.
-fn node_config(id: MemberId) -> RaftNodeConfig {
+fn node_config(id: MemberId, compacts_log: bool) -> RaftNodeConfig {
     let mut config = RaftNodeConfig::new(id);
     config.raft.pre_vote = false;
     config.raft.check_quorum = false;
+    if compacts_log {
+        config.snapshot_count = 1;
+        config.catchup_entries = 0;
+    }
     config
 }
 
@@ -72,9 +88,16 @@ fn decode_change(entry: &Entry) -> Option<ConfChange> {
     is_change.then(|| ConfChange::decode(&entry.data).expect("Raft has encoded the change"))
 }
 
+/// Clears the field by which a leader announces that it checks the terms of proposals.
+fn remove_announcement(message: &mut Message) {
+    if matches!(message.kind, MessageKind::Heartbeat | MessageKind::Vote) {
+        message.reject = false;
+    }
+}
+
 impl Member {
     pub(crate) fn new(id: MemberId, scenario: &Scenario) -> Member {
-        let config = node_config(id);
+        let config = node_config(id, scenario.compacts_logs);
         let node = if id.0 <= scenario.voter_count {
             let to_voter = |id| InitialVoter { id: MemberId(id), context: Bytes::new() };
             RaftNode::bootstrap(config, (1..=scenario.voter_count).map(to_voter).collect())
@@ -91,6 +114,10 @@ impl Member {
             node: node.expect("the initial state is consistent"),
             applied_index: Index(0),
             is_down: false,
+            write_indexes: BTreeSet::new(),
+            request_term: None,
+            is_previous_release: false,
+            compacts_log: scenario.compacts_logs,
             disk: Disk::default(),
             pending_writes: VecDeque::new(),
             unapplied_entries: VecDeque::new(),
@@ -128,9 +155,11 @@ impl Member {
             Event::Repair => self.is_down,
             _ if self.is_down => false,
             Event::Campaign => !self.is_leader(),
-            Event::Heartbeat | Event::Write | Event::Change(..) => self.is_leader(),
-            Event::Read => self.node.status().leader.is_some(),
-            Event::CommitDb | Event::Restart | Event::LoseLog => true,
+            Event::Heartbeat | Event::Write | Event::Transfer(_) | Event::Change(..) => {
+                self.is_leader()
+            }
+            Event::Read | Event::Request => self.node.status().leader.is_some(),
+            Event::CommitDb | Event::Restart | Event::Downgrade | Event::LoseLog => true,
         }
     }
 
@@ -138,7 +167,12 @@ impl Member {
         match event {
             Event::Campaign => self.node.feed(RaftInput::Campaign),
             Event::Heartbeat => self.node.feed(RaftInput::Tick),
-            Event::Write => self.node.feed(RaftInput::Propose { id: 0, data: Bytes::from("put") }),
+            Event::Write => self.propose(Bytes::from("put")),
+            Event::Request => {
+                self.request_term = Some(self.node.status().term);
+                self.propose(CLIENT_WRITE);
+            }
+            Event::Transfer(id) => self.node.feed(RaftInput::TransferLeader(MemberId(id))),
             Event::Change(kind, id) => {
                 let change = ConfChange { kind, node: MemberId(id), ..ConfChange::default() };
                 self.node.feed(RaftInput::ProposeConfChange { id: 0, change });
@@ -146,7 +180,26 @@ impl Member {
             Event::Read => self.start_read(output),
             Event::CommitDb => self.commit_db(),
             Event::Restart | Event::Repair => self.restart(),
+            Event::Downgrade => {
+                self.is_previous_release = true;
+                self.restart();
+            }
             Event::LoseLog => self.lose_log(),
+        }
+    }
+
+    fn propose(&mut self, data: Bytes) {
+        self.node.feed(RaftInput::Propose { id: 0, data, patience_ticks: None });
+        if self.is_previous_release || self.bug.is_some_and(Bug::replaces_retry_rule) {
+            // The node then forgets the proposal, instead of proposing it again.
+            self.node.drop_abandoned_proposals(|_| true);
+        }
+    }
+
+    /// Proposes the client's write again if `bug` is planted, and `term` is a later one.
+    fn retry_for_planted_bug(&mut self, bug: Bug, term: Term) {
+        if self.bug == Some(bug) && self.request_term.take_if(|first| *first < term).is_some() {
+            self.propose(CLIENT_WRITE);
         }
     }
 
@@ -180,10 +233,47 @@ impl Member {
             output.milestones.push(Milestone::OutdatedResponse);
         }
 
-        self.node.feed(RaftInput::Peer(message.clone()));
+        let Some(altered_message) = self.alter_received_message(message, output) else { return };
+        self.node.feed(RaftInput::Peer(altered_message));
         self.finish_step(output);
         for reaction in &output.messages {
             output.milestones.extend(self.classify_reaction(message, reaction));
+        }
+    }
+
+    /// Returns `message` as the previous release or a planted bug reads it, unless it is rejected.
+    fn alter_received_message(&self, message: &Message, output: &mut Output) -> Option<Message> {
+        let mut message = message.clone();
+        if self.is_previous_release {
+            remove_announcement(&mut message);
+        }
+        if !message.is_bound_proposal() {
+            return Some(message);
+        }
+
+        if !self.is_leader() || self.node.status().term != message.term {
+            output.milestones.push(Milestone::OutdatedProposal);
+        }
+        if let Some(bug) = self.bug {
+            bug.alter_received_proposal(&self.node, &mut message);
+        }
+        if self.is_previous_release {
+            output.milestones.push(Milestone::ProposalForPreviousRelease);
+            let is_in_range = message.commit.0 <= u64::MAX >> 1;
+            return is_in_range.then_some(Message { term: Term(0), ..message });
+        }
+        Some(message)
+    }
+
+    /// Makes `messages` look as the previous release or a planted bug sends them.
+    pub(crate) fn alter_sent_messages(&self, messages: &mut [Message]) {
+        for message in messages {
+            if self.is_previous_release {
+                remove_announcement(message);
+            }
+            if let Some(bug) = self.bug.filter(|_| message.is_bound_proposal()) {
+                bug.alter_sent_proposal(message);
+            }
         }
     }
 
@@ -216,6 +306,8 @@ impl Member {
         while !self.is_down {
             let mut effects = Vec::new();
             self.node.flush(&mut effects);
+            // An effect can lead to a proposal, which only the next flush submits.
+            let has_effects = !effects.is_empty();
             for effect in effects {
                 self.execute_effect(effect, output);
             }
@@ -223,8 +315,8 @@ impl Member {
             if self.can_sync() && !self.has_slow_disk {
                 self.sync(output);
             } else if self.can_apply() && !self.has_slow_applier {
-                self.apply();
-            } else {
+                self.apply(output);
+            } else if !has_effects {
                 return;
             }
         }
@@ -232,8 +324,9 @@ impl Member {
 
     fn execute_effect(&mut self, effect: Effect, output: &mut Output) {
         match effect {
-            Effect::Persist { entries, hard_state, write_id, then_send, .. } => {
+            Effect::Persist { snapshot, entries, hard_state, write_id, then_send, .. } => {
                 self.pending_writes.push_back(PendingWrite {
+                    snapshot,
                     entries,
                     hard_state,
                     write_id,
@@ -247,6 +340,9 @@ impl Member {
                 {
                     self.node.feed(RaftInput::Applied(entry.index));
                 }
+                if let Some(entry) = entries.last() {
+                    self.retry_for_planted_bug(Bug::RetryBeforeReply, entry.term);
+                }
                 self.unapplied_entries.extend(entries);
             }
             Effect::ReadReady { index, .. } => {
@@ -255,18 +351,34 @@ impl Member {
             }
             Effect::Ignored { error, .. } => output.has_halted |= error.is_fatal(),
             Effect::ConfChangeFailed { .. } => output.has_halted = true,
+            Effect::LeaderChanged { leader: Some(_), term, .. } => {
+                self.retry_for_planted_bug(Bug::RetryAtLeaderChange, term);
+            }
+            Effect::SendSnapshot { to } => self.send_snapshot(to),
             Effect::Refuse { .. }
+            | Effect::TakeSnapshot { .. }
             | Effect::LeaderChanged { .. }
             | Effect::TransferringLeadership { .. } => {}
-            Effect::TakeSnapshot { .. } | Effect::SendSnapshot { .. } | Effect::ReadLog(_) => {
-                panic!("the logs are too short for {effect:?}")
-            }
+            Effect::ReadLog(_) => panic!("the logs are too short for {effect:?}"),
         }
+    }
+
+    fn send_snapshot(&mut self, to: MemberId) {
+        let index = self.applied_index;
+        let term = self.node.entry_term(index).expect("the applied entry's term is known");
+        let conf_state = self.node.conf_state();
+        let snapshot = Snapshot { data: Bytes::new(), index, term, conf_state };
+        self.node.feed(RaftInput::SnapshotReady { to, snapshot });
+        self.node.feed(RaftInput::SnapshotSent { to, was_delivered: true });
     }
 
     /// Makes the oldest pending write durable.
     pub(crate) fn sync(&mut self, output: &mut Output) {
         let write = self.pending_writes.pop_front().expect("a write is pending");
+        if let Some(snapshot) = &write.snapshot {
+            self.disk.snapshot = (snapshot.index, snapshot.term);
+            self.disk.entries.clear();
+        }
         if let Some(first_entry) = write.entries.first() {
             self.disk.entries.retain(|entry| entry.index < first_entry.index);
         }
@@ -275,11 +387,31 @@ impl Member {
 
         output.messages.extend(write.then_send);
         self.node.feed(RaftInput::Persisted(write.write_id));
+        if let Some(snapshot) = write.snapshot {
+            self.install_snapshot(&snapshot, output);
+        }
+    }
+
+    fn install_snapshot(&mut self, snapshot: &Snapshot, output: &mut Output) {
+        if self.request_term.is_some() {
+            output.milestones.push(Milestone::SnapshotDuringWrite);
+        }
+        self.unapplied_entries.clear();
+        self.applied_index = snapshot.index;
+        self.node.feed(RaftInput::Applied(snapshot.index));
+        self.commit_db();
+        self.retry_for_planted_bug(Bug::RetryAfterSnapshot, snapshot.term);
     }
 
     /// Applies the next committed entry.
-    pub(crate) fn apply(&mut self) {
+    pub(crate) fn apply(&mut self, output: &mut Output) {
         let entry = self.unapplied_entries.pop_front().expect("an entry is waiting");
+        if entry.data == CLIENT_WRITE {
+            self.write_indexes.insert(entry.index);
+            if self.request_term.take().is_some_and(|term| term < entry.term) {
+                output.milestones.push(Milestone::WriteProposedAgain);
+            }
+        }
         if let Some(mut change) = decode_change(&entry) {
             // The state machine refuses to remove the last voter.
             let is_last_voter = self.node.conf_state().voters == [change.node];
@@ -298,18 +430,20 @@ impl Member {
     }
 
     fn restart(&mut self) {
-        let Disk { hard_state, entries, db_index, db_conf_state, lost_promises_until } =
+        let Disk { hard_state, snapshot, entries, db_index, db_conf_state, lost_promises_until } =
             self.disk.clone();
-        let mut config = node_config(self.id);
+        let mut config = node_config(self.id, self.compacts_log);
         config.raft.applied = db_index;
         config.raft.lost_promises_until = lost_promises_until;
-        let log = InitialRaftLog { entries, ..InitialRaftLog::default() };
+        let (snapshot_index, snapshot_term) = snapshot;
+        let log = InitialRaftLog { snapshot_index, snapshot_term, entries };
 
         self.node =
             RaftNode::new(config, hard_state, db_conf_state, log).expect("the disk is consistent");
         self.applied_index = db_index;
         self.pending_writes.clear();
         self.unapplied_entries.clear();
+        self.request_term = None;
         self.is_down = false;
     }
 

@@ -1,6 +1,6 @@
 //! What must never happen, and what must happen in some run for a scenario to be meaningful.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_raft::Role;
 use mainstay_raft_node::RaftNode;
@@ -16,6 +16,10 @@ pub(crate) enum Violation {
     CommittedEntryLost,
     /// A member has found an inconsistency that makes it exit.
     MemberHalted,
+    /// The client's write is applied at two indexes.
+    ExecutedTwice,
+    /// A proposal with a term is sent to another member than the leader of that term.
+    ProposalMisdirected,
 }
 
 /// A situation that shows that a rule was exercised.
@@ -43,6 +47,14 @@ pub(crate) enum Milestone {
     VoteAfterCatchUp,
     /// A member ignores a removed member's message.
     RemovedMemberIgnored,
+    /// The client's write is applied in a later term than that of its first proposal.
+    WriteProposedAgain,
+    /// A bound proposal reaches a member that no longer leads in its term.
+    OutdatedProposal,
+    /// A bound proposal reaches Mainstay 0.2.0.
+    ProposalForPreviousRelease,
+    /// A member installs a snapshot while its client is waiting.
+    SnapshotDuringWrite,
 }
 
 #[derive(Clone, Hash)]
@@ -59,9 +71,22 @@ pub(crate) struct History {
     committed: BTreeMap<Index, CommittedEntry>,
     /// The highest index that any member has applied, and may have shown to a client.
     pub(crate) visible_index: Index,
+    /// The indexes at which the client's write was applied.
+    write_indexes: BTreeSet<Index>,
 }
 
 impl History {
+    /// Returns whether `id` has been the leader of `term`.
+    pub(crate) fn has_led(&self, id: MemberId, term: Term) -> bool {
+        self.leaders.get(&term) == Some(&id)
+    }
+
+    /// Adds the indexes at which one member has applied the client's write.
+    pub(crate) fn record_writes(&mut self, indexes: &BTreeSet<Index>) -> Result<(), Violation> {
+        self.write_indexes.extend(indexes);
+        if self.write_indexes.len() > 1 { Err(Violation::ExecutedTwice) } else { Ok(()) }
+    }
+
     /// Adds the state of `node`, and checks it against everything that was recorded before.
     pub(crate) fn record(
         &mut self,
@@ -79,13 +104,15 @@ impl History {
             }
         }
 
-        for index in (1..=status.commit.0).map(Index) {
-            let term = node.entry_term(index).expect("logs are never compacted");
+        // Of the compacted entries, only the last one's term is known.
+        let first_index = Index(status.first.0.saturating_sub(1).max(1));
+        for index in (first_index.0..=status.commit.0).map(Index) {
+            let term = node.entry_term(index).expect("the entry is in the log");
             self.committed
                 .entry(index)
                 .or_insert(CommittedEntry { term, committed_in: status.term });
         }
-        for (&index, entry) in &self.committed {
+        for (&index, entry) in self.committed.range(first_index..) {
             let is_required =
                 index <= status.commit || (is_leader && status.term >= entry.committed_in);
             if is_required && node.entry_term(index) != Some(entry.term) {

@@ -14,6 +14,10 @@ pub(crate) enum Event {
     Heartbeat,
     /// A leader proposes a write.
     Write,
+    /// A member that knows a leader gets the run's only client request, which is a write.
+    Request,
+    /// A leader starts to transfer its leadership to this member.
+    Transfer(u64),
     /// A leader proposes a membership change.
     Change(ConfChangeKind, u64),
     /// A member that knows a leader begins the run's only read. The run finishes when it is served.
@@ -22,6 +26,8 @@ pub(crate) enum Event {
     CommitDb,
     /// The member loses its unsynced writes, and restarts from its log and database.
     Restart,
+    /// The member restarts as Mainstay 0.2.0, which ignores the terms of proposals.
+    Downgrade,
     /// The member stops, and loses its term, its vote and all entries that its database lacks.
     LoseLog,
     /// A member that has lost its log asks the others for their terms, and starts.
@@ -46,12 +52,15 @@ pub(crate) struct Scenario {
     pub(crate) scripts: &'static [&'static [ScriptStep]],
     pub(crate) connectivity: Connectivity,
     /// How often a message may be lost, be duplicated, or overtake others on its link. Delays are
-    /// not limited, so any link can also fail for good.
+    /// not limited, so any link can also fail for good. Proposals are never duplicated: as in etcd,
+    /// the transport sends each at most once, and a leader would append both copies.
     pub(crate) network_faults: u8,
     /// Members for which each write is a separate step. The others sync immediately.
     pub(crate) slow_disks: &'static [u64],
     /// Members for which applying each entry is a separate step. The others apply immediately.
     pub(crate) slow_appliers: &'static [u64],
+    /// Whether members discard every applied entry, so that a lagging follower needs a snapshot.
+    pub(crate) compacts_logs: bool,
     /// What the search must reach.
     pub(crate) milestones: &'static [Milestone],
     pub(crate) bug: Option<Bug>,
@@ -68,6 +77,7 @@ impl Scenario {
             network_faults: 0,
             slow_disks: &[],
             slow_appliers: &[],
+            compacts_logs: false,
             milestones: &[],
             bug: None,
         }

@@ -3,6 +3,7 @@
 mod forwarded_reads;
 mod local_reads;
 mod lost_log;
+mod lost_proposals;
 
 use crate::bug::Bug;
 use crate::properties::Violation;

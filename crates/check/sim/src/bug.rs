@@ -166,6 +166,14 @@ bugs! {
     ProposedTwice = "proposed-twice",
         "a proposal waiting for a leader is proposed twice";
 
+    /// Its sender proposes it again in the later term (docs/design/faulty-members.md).
+    TermUnchecked = "term-unchecked",
+        "a former leader passes on a proposal that is bound to its term";
+
+    /// The client repeats such a write on another member (docs/design/faulty-members.md).
+    TurnedAwayButProposed = "turned-away-but-proposed",
+        "an unavailable member proposes a write that it turns away";
+
     /// A quorum must sync a write before it is acknowledged (ARCHITECTURE.md, promise 1).
     RespondBeforeSync = "answer-before-sync",
         "a write is acknowledged before the log is synced";

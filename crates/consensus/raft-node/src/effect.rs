@@ -103,6 +103,9 @@ pub enum RefuseReason {
     /// No leader was found in time, or too many proposals are waiting for one.
     #[error("no leader")]
     NoLeader,
+    /// The member is unavailable, and the client's patience has run out.
+    #[error("this member is unavailable")]
+    Unavailable,
     /// Raft dropped the proposal.
     #[error("raft proposal dropped: {0}")]
     Dropped(ProposeError),

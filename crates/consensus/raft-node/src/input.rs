@@ -9,18 +9,22 @@ use mainstay_types::{Index, MemberId, Term};
 pub enum RaftInput {
     /// A heartbeat interval has passed.
     Tick,
-    /// The member was paused for an election timeout, so the leader may have changed. Proposals
-    /// are queued for a tick, so that a new leader's messages can arrive first. Proposals sent to
-    /// the former leader could be lost.
+    /// The member was paused for an election timeout, so its peers may have closed their
+    /// connections. Proposals are queued for a tick, so that the transport can notice. One that is
+    /// written to a dead connection is lost without a change of leader, and is not proposed again.
     Resumed,
     /// A peer's message has arrived. For `Snap`, the snapshot data must already be durable.
     Peer(Message),
-    /// Append `data` to the log.
+    /// Append `data` to the log. If a change of leader is certain to have lost the proposal, the
+    /// node proposes it again.
     Propose {
         /// Identifies the proposal in [`Effect::Refuse`](crate::Effect::Refuse).
         id: u64,
         /// The payload of the log entry.
         data: Bytes,
+        /// Set if the client can use another member. The proposal is then not proposed while this
+        /// member is [unavailable](crate::Unavailability), and is refused after so many ticks.
+        patience_ticks: Option<u64>,
     },
     /// Append `data` to the log if this member is the leader of `term`, and otherwise drop it.
     /// The proposal is never queued or forwarded, and no limit applies to it.

@@ -36,6 +36,8 @@
 //! ```
 
 mod ack_filter;
+mod availability;
+mod bound_proposals;
 mod effect;
 mod followers;
 mod input;
@@ -45,6 +47,7 @@ mod proposals;
 mod read_requests;
 mod snapshot_backoff;
 
+pub use availability::Unavailability;
 pub use effect::{Effect, RefuseReason};
 pub use input::RaftInput;
 pub use node::{RaftMemoryUsage, RaftNode};

@@ -8,15 +8,17 @@ use mainstay_raft::{
 use mainstay_types::{Index, MemberId, Term, limits};
 
 use crate::ack_filter::AckFilter;
+use crate::availability::AvailabilityMonitor;
+use crate::bound_proposals::{BoundProposals, announce_term_check};
 use crate::followers::{FollowerMonitor, add_health_report, is_removing_leader_of_two_voters};
 use crate::policy::SnapshotPolicy;
 use crate::proposals::{
-    ForwardedProposals, Lane, LaneQueues, MAINTENANCE_BYTES_MAX, MaintenanceBacklog, Proposal,
-    take_entries, take_maintenance,
+    ForwardedProposals, Lane, LaneQueues, LocalProposal, MAINTENANCE_BYTES_MAX, MaintenanceBacklog,
+    Proposal, take_entries, take_maintenance,
 };
 use crate::read_requests::ReadRequests;
 use crate::snapshot_backoff::SnapshotBackoff;
-use crate::{Effect, RaftInput, RaftNodeConfig, RefuseReason};
+use crate::{Effect, RaftInput, RaftNodeConfig, RefuseReason, Unavailability};
 
 /// The memory used by a Raft node's entries and proposals, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +60,10 @@ pub struct RaftNode {
     applied: Index,
     /// The waiting proposals, indexed by [`Lane`].
     queues: [LaneQueues; 3],
+    /// The proposals that wait for this member to become available, or to be turned away.
+    held_proposals: Vec<LocalProposal>,
+    bound_proposals: BoundProposals,
+    availability: AvailabilityMonitor,
     maintenance_backlog: MaintenanceBacklog,
     forward_failures: Option<ForwardFailures>,
     pending_read: Option<PendingRead>,
@@ -125,6 +131,9 @@ impl RaftNode {
             ],
             maintenance_backlog: MaintenanceBacklog::default(),
             proposals_wait_until: 0,
+            held_proposals: Vec::new(),
+            bound_proposals: BoundProposals::default(),
+            availability: AvailabilityMonitor::new(config.raft.election_tick),
             followers: FollowerMonitor::new(config.raft.election_tick),
             ack_filter: AckFilter::default(),
             is_disk_full: false,
@@ -167,16 +176,19 @@ impl RaftNode {
             }
             RaftInput::Resumed => {}
             RaftInput::Peer(message) => self.step(message),
-            RaftInput::Propose { id, data } => self.propose(id, Proposal::Data(data)),
+            RaftInput::Propose { id, data, patience_ticks } => {
+                self.propose(id, Proposal::Data(data), patience_ticks);
+            }
             RaftInput::ProposeAsLeader { id, term, data } => {
                 let status = self.raft.status();
                 let is_stable_leader = status.role == Role::Leader && status.transferee.is_none();
                 if is_stable_leader && status.term == term {
-                    self.propose_now(id, Proposal::Data(data));
+                    let result = self.raft.propose(data);
+                    self.refuse_on_error(id, result);
                 }
             }
             RaftInput::ProposeConfChange { id, change } => {
-                self.propose(id, Proposal::Change(change))
+                self.propose(id, Proposal::Change(change), None)
             }
             RaftInput::ReadIndex(ctx) => self.start_read(ctx),
             RaftInput::Persisted(write_id) => self.raft.report_persisted(write_id),
@@ -228,6 +240,10 @@ impl RaftNode {
 
     /// Appends the effects of all inputs since the last flush to `effects`.
     pub fn flush(&mut self, effects: &mut Vec<Effect>) {
+        if !self.held_proposals.is_empty() && self.unavailability().is_none() {
+            let held_proposals = std::mem::take(&mut self.held_proposals);
+            self.requeue(held_proposals);
+        }
         for lane in Lane::ALL {
             self.submit_queued_proposals(lane);
         }
@@ -252,6 +268,8 @@ impl RaftNode {
 
     fn push_effects(&mut self, mut output: RaftOutput, effects: &mut Vec<Effect>) {
         self.ack_filter.remove_repeated_acks(&mut output, self.raft.status().commit);
+        announce_term_check(&mut output.messages);
+        announce_term_check(&mut output.after_persist);
         let needs_persist = output.needs_storage();
         if !output.messages.is_empty() {
             add_health_report(&mut output.messages, self.applied, self.is_disk_full);
@@ -262,6 +280,8 @@ impl RaftNode {
 
         if let Some(snapshot) = &output.snapshot {
             self.policy.on_snapshot_installed(snapshot.index);
+            // The snapshot may or may not contain them, so their callers have to time out.
+            self.bound_proposals.clear();
         }
         if needs_persist {
             effects.push(Effect::Persist {
@@ -275,6 +295,8 @@ impl RaftNode {
         }
 
         if !output.committed.is_empty() {
+            let lost_proposals = self.bound_proposals.record_committed(&output.committed);
+            self.requeue(lost_proposals);
             effects.push(Effect::Apply(output.committed));
         }
         for state in output.read_states {
@@ -317,13 +339,10 @@ impl RaftNode {
             self.pending_effects.push(Effect::TransferringLeadership { to });
         }
 
-        // Drop the proposals that have timed out.
-        for lane in Lane::ALL {
-            while let Some((id, _)) = self.queues[lane as usize].local.pop_if_expired_at(self.now) {
-                self.refuse_queued_proposal(id);
-            }
-            while self.queues[lane as usize].forwarded.pop_if_expired_at(self.now).is_some() {}
-        }
+        self.availability.tick(&self.raft);
+        let unsent_proposals = self.bound_proposals.take_unsent();
+        self.requeue(unsent_proposals);
+        self.expire_proposals();
 
         if let Some(pending_read) = self.pending_read
             && self.now >= pending_read.requested_at + self.config.read_retry_ticks
@@ -332,7 +351,50 @@ impl RaftNode {
         }
     }
 
+    /// Removes the proposals that have timed out, and those that an unavailable member turns away.
+    fn expire_proposals(&mut self) {
+        let now = self.now;
+        self.hold_proposals_if_unavailable();
+        let is_due = |proposal: &mut LocalProposal| proposal.turn_away_at <= Some(now);
+        for LocalProposal { id, .. } in self.held_proposals.extract_if(.., is_due) {
+            self.pending_effects.push(Effect::Refuse { id, reason: RefuseReason::Unavailable });
+        }
+
+        for lane in Lane::ALL {
+            while let Some(proposal) = self.queues[lane as usize].local.pop_if_expired_at(now) {
+                self.refuse_queued_proposal(proposal.id);
+            }
+            while self.queues[lane as usize].forwarded.pop_if_expired_at(now).is_some() {}
+        }
+        self.bound_proposals.retain(|proposal| proposal.expires_at > now);
+    }
+
+    /// Takes the proposals whose clients can use another member out of the queues, if this one is
+    /// unavailable. The others keep their course, because their clients would not try again.
+    fn hold_proposals_if_unavailable(&mut self) {
+        if self.unavailability().is_none() {
+            return;
+        }
+        for queues in &mut self.queues {
+            let proposals = queues.local.take_if(|proposal| proposal.turn_away_at.is_some());
+            self.held_proposals.extend(proposals);
+        }
+    }
+
+    /// Queues local proposals again. No copy of them may be able to enter the log.
+    fn requeue(&mut self, mut proposals: Vec<LocalProposal>) {
+        if proposals.is_empty() {
+            return;
+        }
+        for lane in Lane::ALL {
+            let lane_proposals = proposals.extract_if(.., |proposal| proposal.lane == lane);
+            self.queues[lane as usize].local.restore(lane_proposals);
+        }
+        self.hold_proposals_if_unavailable();
+    }
+
     fn step(&mut self, message: Message) {
+        self.bound_proposals.record_announcement(&message);
         if message.kind == MessageKind::Prop && !message.entries.is_empty() {
             return self.receive_proposals(message);
         }
@@ -396,6 +458,9 @@ impl RaftNode {
     fn retry_unsent_proposals(&mut self, message: Message) {
         if message.kind != MessageKind::Prop || message.from != self.config.raft.id {
             return;
+        }
+        if message.is_bound_proposal() {
+            return self.bound_proposals.record_unsent(&message);
         }
 
         let timeout_ticks = self.config.proposal_timeout_ticks;
@@ -482,28 +547,55 @@ impl RaftNode {
         self.raft.is_backlog_full() || unapplied_count > self.config.apply_backlog_max
     }
 
-    fn propose(&mut self, id: u64, proposal: Proposal) {
-        let lane = match &proposal {
+    fn propose(&mut self, id: u64, content: Proposal, patience_ticks: Option<u64>) {
+        let lane = match &content {
             Proposal::Change(_) => Lane::Membership,
             Proposal::Data(data) if (self.config.is_maintenance)(data) => Lane::Maintenance,
             Proposal::Data(_) => Lane::Writes,
         };
+        let expires_at = self.now + self.config.proposal_timeout_ticks;
+        let turn_away_at =
+            patience_ticks.map(|ticks| self.now.saturating_add(ticks).min(expires_at));
+        let proposal = LocalProposal { id, content, lane, expires_at, turn_away_at };
+
+        if turn_away_at.is_some() && self.unavailability().is_some() {
+            return self.held_proposals.push(proposal);
+        }
         if !self.must_queue_proposal(lane) {
-            return self.submit_in_lane(lane, |node| node.propose_now(id, proposal));
+            return self.submit_in_lane(lane, |node| node.propose_now(proposal));
         }
 
         let bytes = proposal.memory_bytes();
-        let expires_at = self.now + self.config.proposal_timeout_ticks;
-        if !self.queues[lane as usize].local.push((id, proposal), bytes, expires_at) {
+        if !self.queues[lane as usize].local.push(proposal, bytes, expires_at) {
             self.refuse_queued_proposal(id);
         }
     }
 
-    fn propose_now(&mut self, id: u64, proposal: Proposal) {
-        let result = match proposal {
-            Proposal::Data(data) => self.raft.propose(data),
+    fn propose_now(&mut self, proposal: LocalProposal) {
+        let id = proposal.id;
+        let result = match proposal.content.clone() {
+            Proposal::Data(data) => match self.term_for_binding() {
+                Some(term) => self
+                    .raft
+                    .propose_in_current_term(data.clone())
+                    .map(|()| self.bound_proposals.insert(data, proposal, term)),
+                None => self.raft.propose(data),
+            },
             Proposal::Change(change) => self.raft.propose_conf_change(&change),
         };
+        self.refuse_on_error(id, result);
+    }
+
+    /// Returns the current term, if the leader appends a proposal that is bound to it in no other.
+    fn term_for_binding(&self) -> Option<Term> {
+        let term = self.raft.hard_state().term;
+        let leader = self.raft.leader()?;
+        let is_term_checked =
+            leader == self.config.raft.id || self.bound_proposals.is_check_announced(leader, term);
+        is_term_checked.then_some(term)
+    }
+
+    fn refuse_on_error(&mut self, id: u64, result: Result<(), ProposeError>) {
         match result {
             Ok(()) => {}
             Err(ProposeError::NoLeader) => self.refuse_proposal(id, RefuseReason::NoLeader),
@@ -518,10 +610,10 @@ impl RaftNode {
             let forwarded_expiry = self.next_forwarded_proposal_expiry(lane);
             let cutoff_tick = forwarded_expiry.unwrap_or(u64::MAX);
             if self.can_propose(lane)
-                && let Some((id, proposal)) =
+                && let Some(proposal) =
                     self.queues[lane as usize].local.pop_if_expired_at(cutoff_tick)
             {
-                self.submit_in_lane(lane, |node| node.propose_now(id, proposal));
+                self.submit_in_lane(lane, |node| node.propose_now(proposal));
             } else if let Some(expires_at) = forwarded_expiry
                 && let Some(proposals) =
                     self.queues[lane as usize].forwarded.pop_if_expired_at(expires_at)
@@ -535,7 +627,7 @@ impl RaftNode {
 
     /// Refuses a proposal that timed out in the queue or did not fit into it.
     fn refuse_queued_proposal(&mut self, id: u64) {
-        let is_backlog_full = self.is_applier_behind();
+        let is_backlog_full = self.raft.leader().is_some() && self.is_applier_behind();
         self.refuse_proposal(
             id,
             if is_backlog_full { RefuseReason::ApplyBacklog } else { RefuseReason::NoLeader },
@@ -585,6 +677,7 @@ impl RaftNode {
         }
 
         self.applied = index;
+        self.availability.record_progress();
         self.maintenance_backlog.record_applied(index);
         let previous_applied_bytes = self.raft.applied_bytes();
         self.raft.report_applied(index);
@@ -630,6 +723,11 @@ impl RaftNode {
         self.raft.status()
     }
 
+    /// Returns why this member cannot serve writes and linearizable reads, if it cannot.
+    pub fn unavailability(&self) -> Option<Unavailability> {
+        self.availability.unavailability(&self.raft)
+    }
+
     /// Returns the memory used by log entries and queued proposals.
     pub fn memory_usage(&self) -> RaftMemoryUsage {
         RaftMemoryUsage {
@@ -671,11 +769,14 @@ impl RaftNode {
         self.queues.iter().any(|queues| queues.local.front().is_some())
     }
 
-    /// Drops the queued local proposals for whose IDs `is_abandoned` returns `true`.
-    pub fn drop_waiting_proposals(&mut self, is_abandoned: impl Fn(u64) -> bool) {
+    /// Ensures that the local proposals for whose IDs `is_abandoned` returns `true` are not proposed
+    /// from now on. Those that were proposed already may still be committed.
+    pub fn drop_abandoned_proposals(&mut self, is_abandoned: impl Fn(u64) -> bool) {
         for queues in &mut self.queues {
-            queues.local.retain(|(id, _)| !is_abandoned(*id));
+            queues.local.take_if(|proposal| is_abandoned(proposal.id));
         }
+        self.held_proposals.retain(|proposal| !is_abandoned(proposal.id));
+        self.bound_proposals.retain(|proposal| !is_abandoned(proposal.id));
     }
 
     /// Returns whether this member is the leader and only voter, and has committed an entry in its

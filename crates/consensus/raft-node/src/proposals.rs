@@ -35,7 +35,7 @@ pub(crate) fn take_entries(
 }
 
 /// A class of proposals that wait only for each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     /// Membership changes, which count toward the backlog of maintenance.
     Membership,
@@ -51,8 +51,7 @@ impl Lane {
 /// The proposals of one lane that Raft cannot accept yet.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct LaneQueues {
-    /// This member's proposals, with their IDs.
-    pub(crate) local: WaitQueue<(u64, Proposal)>,
+    pub(crate) local: WaitQueue<LocalProposal>,
     pub(crate) forwarded: WaitQueue<ForwardedProposals>,
 }
 
@@ -97,9 +96,23 @@ pub(crate) enum Proposal {
     Change(ConfChange),
 }
 
-impl Proposal {
+/// One of this member's own proposals.
+#[derive(Clone, Debug, Hash)]
+pub(crate) struct LocalProposal {
+    pub(crate) id: u64,
+    pub(crate) content: Proposal,
+    pub(crate) lane: Lane,
+    /// The tick from which the proposal is no longer proposed.
+    pub(crate) expires_at: u64,
+    /// The tick from which an unavailable member refuses the proposal, if its client can use
+    /// another member.
+    pub(crate) turn_away_at: Option<u64>,
+}
+
+impl LocalProposal {
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let (Proposal::Data(data) | Proposal::Change(ConfChange { context: data, .. })) = self;
+        let (Proposal::Data(data) | Proposal::Change(ConfChange { context: data, .. })) =
+            &self.content;
         data.len() as u64 + ITEM_OVERHEAD_BYTES
     }
 }
@@ -164,10 +177,18 @@ impl<T> WaitQueue<T> {
         self.slots.front().map(|slot| (slot.expires_at, &slot.item))
     }
 
-    /// Removes the items for which `should_keep` is false.
-    pub(crate) fn retain(&mut self, should_keep: impl Fn(&T) -> bool) {
-        self.slots.retain(|slot| should_keep(&slot.item));
-        self.bytes = self.slots.iter().map(|slot| slot.bytes).sum();
+    /// Removes and returns the selected items.
+    pub(crate) fn take_if(&mut self, is_selected: impl Fn(&T) -> bool) -> Vec<T> {
+        let mut selected_items = Vec::new();
+        for slot in std::mem::take(&mut self.slots) {
+            if is_selected(&slot.item) {
+                self.bytes -= slot.bytes;
+                selected_items.push(slot.item);
+            } else {
+                self.slots.push_back(slot);
+            }
+        }
+        selected_items
     }
 
     /// Removes and returns the oldest item if it expires at or before `tick`.
@@ -175,5 +196,22 @@ impl<T> WaitQueue<T> {
         let slot = self.slots.pop_front_if(|slot| slot.expires_at <= tick)?;
         self.bytes -= slot.bytes;
         Some(slot.item)
+    }
+}
+
+impl WaitQueue<LocalProposal> {
+    /// Puts back proposals that were admitted earlier, in order of expiry and regardless of the
+    /// size limit.
+    pub(crate) fn restore(&mut self, proposals: impl Iterator<Item = LocalProposal>) {
+        for proposal in proposals {
+            let bytes = proposal.memory_bytes();
+            self.bytes += bytes;
+            self.slots.push_back(QueueSlot {
+                bytes,
+                expires_at: proposal.expires_at,
+                item: proposal,
+            });
+        }
+        self.slots.make_contiguous().sort_by_key(|slot| (slot.expires_at, slot.item.id));
     }
 }

@@ -55,7 +55,8 @@ impl Raft {
             return Err(StepError::Malformed(kind, "the sender's id is this member's own"));
         }
 
-        let indexes = [message.index, message.commit, message.reject_hint];
+        let commit = if message.is_bound_proposal() { Index(0) } else { message.commit };
+        let indexes = [message.index, commit, message.reject_hint];
         let snapshot_index = message.snapshot.as_ref().map(|snapshot| snapshot.index);
         if message.term.0 > TERM_OR_INDEX_MAX
             || indexes.into_iter().chain(snapshot_index).any(|index| index.0 > TERM_OR_INDEX_MAX)

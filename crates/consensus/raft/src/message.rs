@@ -130,7 +130,7 @@ impl MessageKind {
         matches!(self, MessageKind::App | MessageKind::Heartbeat | MessageKind::Snap)
     }
 
-    /// Whether messages of this kind have no term, because several members may forward them.
+    /// Whether messages of this kind need no term, because several members may forward them.
     pub(crate) fn is_termless(self) -> bool {
         matches!(self, MessageKind::Prop | MessageKind::ReadIndex)
     }
@@ -145,7 +145,7 @@ pub struct Message {
     pub to: MemberId,
     /// The sender; in `TransferLeader`, the transfer target.
     pub from: MemberId,
-    /// The sender's term; 0 in `Prop` and `ReadIndex`.
+    /// The sender's term; 0 in `ReadIndex`, and in a `Prop` that is not bound to a term.
     pub term: Term,
     /// The term of the entry at `index` (or at `reject_hint`, in a rejection).
     pub log_term: Term,
@@ -167,6 +167,11 @@ pub struct Message {
 }
 
 impl Message {
+    /// Whether this is a proposal that only the leader of its term may append (raft.md 9.5).
+    pub fn is_bound_proposal(&self) -> bool {
+        self.kind == MessageKind::Prop && self.term != Term(0)
+    }
+
     /// Returns the position in the log that this message refers to (raft.md 1.2).
     pub(crate) fn position(&self) -> EntryId {
         EntryId { term: self.log_term, index: self.index }
@@ -191,3 +196,8 @@ impl Origin {
 
 /// The context of votes in an election that the leader requested (raft.go, `campaignTransfer`).
 pub(crate) const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
+
+/// The `commit` field of a bound proposal. Mainstay 0.2.0 ignores a proposal's term, but rejects
+/// this index as out of range. That matters if the leader is downgraded while the proposal is on
+/// its way: it would pass the proposal on to the next leader.
+pub(crate) const BOUND_PROPOSAL_COMMIT: Index = Index(u64::MAX);

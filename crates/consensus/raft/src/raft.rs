@@ -39,6 +39,8 @@ pub struct Raft {
     pub(crate) proposals_to_forward: Vec<Entry>,
     /// The member that was the leader when `proposals_to_forward` was last extended.
     pub(crate) forwarding_target: MemberId,
+    /// The term to which `proposals_to_forward` are bound, if any.
+    pub(crate) forwarding_term: Option<Term>,
     pub(crate) outbox: Outbox,
 }
 
@@ -57,6 +59,7 @@ impl Hash for Raft {
             term_start,
             proposals_to_forward,
             forwarding_target,
+            forwarding_term,
             outbox,
         } = self;
 
@@ -70,6 +73,7 @@ impl Hash for Raft {
         term_start.hash(hasher);
         proposals_to_forward.hash(hasher);
         forwarding_target.hash(hasher);
+        forwarding_term.hash(hasher);
         outbox.hash(hasher);
     }
 }
@@ -112,6 +116,7 @@ impl Raft {
             term_start: Index(0),
             proposals_to_forward: Vec::new(),
             forwarding_target: MemberId::NONE,
+            forwarding_term: None,
             outbox: Outbox::default(),
             config,
         };

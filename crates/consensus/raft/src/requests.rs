@@ -2,10 +2,11 @@
 //! (raft.md 9.1).
 
 use bytes::Bytes;
-use mainstay_types::MemberId;
+use mainstay_types::{MemberId, Term};
 
 use crate::leader::Batch;
 use crate::log::EntryId;
+use crate::message::BOUND_PROPOSAL_COMMIT;
 use crate::raft::Raft;
 use crate::read_queue::{Read, decode_read_context, encode_read_context};
 use crate::{
@@ -21,7 +22,16 @@ impl Raft {
     /// # Errors
     /// Fails if there is no leader, or if the leader is not currently accepting proposals.
     pub fn propose(&mut self, data: Bytes) -> Result<(), ProposeError> {
-        self.propose_entry(Entry { data, ..Entry::default() })
+        self.propose_entry(Entry { data, ..Entry::default() }, None)
+    }
+
+    /// Like [`Raft::propose`], but the proposal enters the log in the current term or never
+    /// (raft.md 9.5). The caller must know that the leader checks the terms of proposals.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Raft::propose`].
+    pub fn propose_in_current_term(&mut self, data: Bytes) -> Result<(), ProposeError> {
+        self.propose_entry(Entry { data, ..Entry::default() }, Some(self.term))
     }
 
     /// Proposes a configuration change that affects one member. While another change is unapplied,
@@ -31,7 +41,7 @@ impl Raft {
     /// Fails in the same cases as [`Raft::propose`].
     pub fn propose_conf_change(&mut self, change: &ConfChange) -> Result<(), ProposeError> {
         let kind = EntryKind::ConfChange;
-        self.propose_entry(Entry { kind, data: change.encode(), ..Entry::default() })
+        self.propose_entry(Entry { kind, data: change.encode(), ..Entry::default() }, None)
     }
 
     /// Proposes to change several members, or to leave a joint configuration.
@@ -40,11 +50,11 @@ impl Raft {
     /// Fails in the same cases as [`Raft::propose`].
     pub fn propose_conf_change_v2(&mut self, change: &ConfChangeV2) -> Result<(), ProposeError> {
         let kind = EntryKind::ConfChangeV2;
-        self.propose_entry(Entry { kind, data: change.encode(), ..Entry::default() })
+        self.propose_entry(Entry { kind, data: change.encode(), ..Entry::default() }, None)
     }
 
-    fn propose_entry(&mut self, entry: Entry) -> Result<(), ProposeError> {
-        self.route_batch(self.config.id, [entry]).map_err(|error| match error {
+    fn propose_entry(&mut self, entry: Entry, term: Option<Term>) -> Result<(), ProposeError> {
+        self.route_batch(self.config.id, [entry], term).map_err(|error| match error {
             StepError::Dropped(error) => error,
             error => panic!("a local proposal must be well-formed: {error}"),
         })
@@ -54,15 +64,31 @@ impl Raft {
         if message.entries.is_empty() {
             return Err(StepError::Malformed(message.kind, "no entries"));
         }
-        self.route_batch(message.from, message.entries)
+        // The sender proposes these again once it sees an entry of a later term.
+        let is_leader_of_term = self.role() == Role::Leader && message.term == self.term;
+        if message.is_bound_proposal() && !is_leader_of_term {
+            return Ok(());
+        }
+        self.route_batch(message.from, message.entries, None)
     }
 
-    fn route_batch(&mut self, from: MemberId, batch: impl Batch) -> Result<(), StepError> {
+    /// Appends `batch`, or queues it for the leader. `term` is the term to which it is bound.
+    fn route_batch(
+        &mut self,
+        from: MemberId,
+        batch: impl Batch,
+        term: Option<Term>,
+    ) -> Result<(), StepError> {
         if let Some(mut leader) = self.as_leader() {
             return leader.accept_batch(batch);
         }
 
-        self.forwarding_target = self.find_next_hop(from)?;
+        let leader = self.find_next_hop(from)?;
+        if term != self.forwarding_term {
+            self.forward_proposals();
+        }
+        self.forwarding_target = leader;
+        self.forwarding_term = term;
         self.proposals_to_forward.extend(batch);
         Ok(())
     }
@@ -79,7 +105,9 @@ impl Raft {
         }
 
         let entries = std::mem::take(&mut self.proposals_to_forward);
-        if let Some(mut leader) = self.as_leader() {
+        if self.forwarding_term.is_none()
+            && let Some(mut leader) = self.as_leader()
+        {
             // Forwarding is best effort, so a rejected proposal is dropped.
             let _ = leader.accept_batch(entries);
             return;
@@ -100,6 +128,13 @@ impl Raft {
     }
 
     fn forward_batch(&mut self, entries: Vec<Entry>) {
+        // A bound proposal goes only to the leader of its term. An upstream follower would panic.
+        if let Some(term) = self.forwarding_term {
+            let message = self.origin().address(MessageKind::Prop, self.forwarding_target);
+            self.outbox.send(Message { term, commit: BOUND_PROPOSAL_COMMIT, entries, ..message });
+            return;
+        }
+
         // If the leader was lost after the proposals were queued, send them to the former leader.
         // Holding them for the next leader could delay them indefinitely.
         let leader = self.leader().unwrap_or(self.forwarding_target);

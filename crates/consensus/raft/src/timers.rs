@@ -78,7 +78,7 @@ impl Raft {
     }
 
     /// Whether this member leads, or has recently heard from its leader (raft.md 4.3).
-    pub(crate) fn has_recent_leader(&self) -> bool {
+    pub fn has_recent_leader(&self) -> bool {
         self.leader().is_some() && self.role_state.election_timer < self.config.election_tick
     }
 

@@ -7,10 +7,12 @@
 //! - [`errors`] lists etcd's named errors. A failed call returns a [`Status`].
 //! - [`first_message_len`] and [`encode_prefix`] frame messages, which may be
 //!   [compressed](MessageEncoding).
+//! - [`failover`] is how an unavailable member sends a client to another one.
 //! - [`encode_trailers`] encodes the result of a call.
 
 mod encoding;
 pub mod errors;
+pub mod failover;
 mod framing;
 pub mod method;
 mod status;

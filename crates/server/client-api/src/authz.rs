@@ -258,7 +258,7 @@ pub(crate) async fn confirm_read<'c>(
         return Ok(Cow::Borrowed(caller));
     }
 
-    member.read_barrier().await?;
+    member.read_barrier_with_patience(caller.patience).await?;
     member.wait_for_view().await;
     if !member.auth_enabled() || caller.identity().revision == member.auth().revision() {
         return Ok(Cow::Borrowed(caller));
@@ -338,7 +338,7 @@ pub(crate) async fn authorize<T: AccessRule>(
         Err((status, _)) => return Err(status),
     };
 
-    member.read_barrier().await?;
+    member.read_barrier_before_proposal(caller.patience).await?;
     // `refresh` rejects anonymous callers, but they may call `AuthStatus`, so let the rule decide.
     let caller = if has_user { caller.refresh(member)? } else { caller.clone() };
     authorize_now(member, &caller, request).map_err(|(status, _)| status)

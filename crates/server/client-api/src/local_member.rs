@@ -23,11 +23,12 @@ use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
 use mainstay_member_runtime::{
     DbCopy, DiskState, MemberHandle, MemberIdentity, PublishedRaftStatus, RecentDelays,
-    RequestError, RequestField, RuntimeOptions, WatchClient, WatchStream, WatcherPage,
+    RequestError, RequestField, RuntimeOptions, Unavailability, WatchClient, WatchStream,
+    WatcherPage,
 };
 use mainstay_mvcc::{KeyIndex, KeySizes, MvccError, RangeChunks, RangeReply, View};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
-use mainstay_types::{KeyRange, LeaseId, Version};
+use mainstay_types::{KeyRange, LeaseId, MemberId, Version};
 
 use crate::api::IntoStatus;
 use crate::authz::Authorized;
@@ -100,8 +101,11 @@ fn unexpected_reply<T>(reply: ApplyReply) -> Result<T, Status> {
 macro_rules! propose {
     ($self:ident, $kind:ident, $authorized:expr) => {{
         let authorized = &$authorized;
-        let proposal =
-            $self.handle.propose_as(authorized.identity(), RequestField::$kind, &**authorized);
+        let proposal = $self.handle.with_patience(authorized.patience).propose_as(
+            authorized.identity(),
+            RequestField::$kind,
+            &**authorized,
+        );
         match proposal.await.map_err(IntoStatus::into_status)? {
             ApplyReply::$kind(reply) => Ok(reply),
             other => unexpected_reply(other),
@@ -113,8 +117,11 @@ macro_rules! propose {
 macro_rules! propose_kv_write {
     ($self:ident, $kind:ident, $authorized:expr) => {{
         let authorized = &$authorized;
-        let proposal =
-            $self.handle.propose_as(authorized.identity(), RequestField::$kind, &**authorized);
+        let proposal = $self.handle.with_patience(authorized.patience).propose_as(
+            authorized.identity(),
+            RequestField::$kind,
+            &**authorized,
+        );
         match split_deferred_reads(proposal.await.map_err(IntoStatus::into_status)?) {
             (ApplyReply::$kind(reply), reads) => Ok((reply, reads)),
             (other, _) => unexpected_reply(other),
@@ -411,6 +418,36 @@ impl LocalMember {
         self.handle.read_barrier().await.map_err(IntoStatus::into_status)
     }
 
+    /// Like [`LocalMember::read_barrier`], but an unavailable member turns the call away after
+    /// `patience`, if that is set.
+    pub(crate) async fn read_barrier_with_patience(
+        &self,
+        patience: Option<Duration>,
+    ) -> Result<(), Status> {
+        self.handle.with_patience(patience).read_barrier().await.map_err(IntoStatus::into_status)
+    }
+
+    /// Like [`LocalMember::read_barrier_with_patience`], for a request that is proposed afterwards.
+    /// Without a leader, it fails like a proposal that has found none, so that clients repeat it.
+    pub(crate) async fn read_barrier_before_proposal(
+        &self,
+        patience: Option<Duration>,
+    ) -> Result<(), Status> {
+        let error = match self.handle.with_patience(patience).read_barrier().await {
+            Ok(()) => return Ok(()),
+            Err(RequestError::Timeout) if self.raft_status().leader == MemberId::NONE => {
+                RequestError::NotProposed
+            }
+            Err(error) => error,
+        };
+        Err(error.into_status())
+    }
+
+    /// Returns a receiver of the reason why this member is unavailable, if it is.
+    pub(crate) fn unavailability(&self) -> tokio::sync::watch::Receiver<Option<Unavailability>> {
+        self.handle.unavailability()
+    }
+
     /// Waits until all entries appended to the log before the call are on disk.
     pub(crate) async fn wait_until_persisted(&self) -> Result<(), Status> {
         self.handle.wait_for_log_sync().await.map_err(IntoStatus::into_status)
@@ -561,7 +598,8 @@ impl LocalMember {
         &self,
         request: Authorized<pb::CompactionRequest>,
     ) -> Result<pb::CompactionResponse, Status> {
-        let compaction = self.handle.compact(request.identity(), &request);
+        let handle = self.handle.with_patience(request.patience);
+        let compaction = handle.compact(request.identity(), &request);
         let reply = match compaction.await.map_err(IntoStatus::into_status)? {
             ApplyReply::Compaction(reply) => reply,
             other => return unexpected_reply(other),
@@ -578,12 +616,13 @@ impl LocalMember {
         &self,
         request: Authorized<pb::LeaseGrantRequest>,
     ) -> Result<pb::LeaseGrantResponse, Status> {
+        let handle = self.handle.with_patience(request.patience);
         let (mut request, auth_info) = request.into_parts();
         if request.id == 0 {
             request.id = self.handle.next_lease_id().0;
         }
 
-        let proposal = self.handle.propose_as(&auth_info, RequestField::LeaseGrant, &request);
+        let proposal = handle.propose_as(&auth_info, RequestField::LeaseGrant, &request);
         match proposal.await.map_err(IntoStatus::into_status)? {
             ApplyReply::LeaseGrant(reply) => Ok(reply),
             other => unexpected_reply(other),

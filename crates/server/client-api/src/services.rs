@@ -25,6 +25,7 @@ mod response_chunks;
 mod upgrade;
 mod wait_queue;
 mod watch;
+mod watch_failover;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -52,6 +53,7 @@ use crate::grpc::Service;
 use crate::local_member::LocalMember;
 use crate::metrics::{ApiVersionCallCounters, MetricsRegistry};
 use observation::CallObservation;
+use watch_failover::FailoverRequests;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
 #[derive(Clone)]
@@ -145,7 +147,8 @@ impl Services {
             return Err(errors::NO_LEADER.status());
         }
 
-        let caller = self.identify(call).await?;
+        let mut caller = self.identify(call).await?;
+        caller.patience = call.patience(self.member().request_timeout());
         if let Some(pending_record) = pending_record {
             pending_record.set_caller(&caller);
         }
@@ -170,7 +173,9 @@ impl Services {
         caller: &Caller,
         request: T,
     ) -> Result<Authorized<T>, Status> {
-        authz::authorize(self.member(), caller, request).await
+        let mut request = authz::authorize(self.member(), caller, request).await?;
+        request.patience = caller.patience;
+        Ok(request)
     }
 
     /// Returns the counters for the caller's API version. Caches the last one, because most callers
@@ -319,6 +324,7 @@ impl Services {
             });
         }
 
+        let can_fail_over = call.can_fail_over();
         let audit_log = self.0.audit_log.clone();
         let client_name = call.client.insight_name(&caller.identity().user, &self.0.insight);
         let new_stream_auth =
@@ -328,6 +334,7 @@ impl Services {
         match rpc {
             Rpc::Watch => {
                 let stream_auth = new_stream_auth();
+                let requests = FailoverRequests::new(requests, self.member(), can_fail_over);
                 Box::pin(async move { self.watch(stream_auth, requests, responses).await })
             }
             Rpc::LeaseKeepAlive => {

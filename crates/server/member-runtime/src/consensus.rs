@@ -34,8 +34,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
-use mainstay_raft::{Entry, RaftNodeStatus, StepError};
-use mainstay_raft_node::{Effect, RaftInput, RaftNode};
+use mainstay_raft::{Entry, ProposeError, RaftNodeStatus, StepError};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode, RefuseReason, Unavailability};
 use mainstay_sync::queue::Receiver;
 use mainstay_types::MemberId;
 
@@ -50,7 +50,7 @@ use crate::storage::log_thread::PersistRequest;
 use crate::threads::part::NextTurn;
 use crate::threads::stop::StopReason;
 use apply_progress::ApplyProgress;
-use command::{Command, LoopControl, reply_all};
+use command::{Command, LoopControl, NO_CALLER_ID, reply_all};
 use leadership_log::LeadershipLog;
 use log_writes::LogWrites;
 use proposals::ProposalWaiters;
@@ -80,6 +80,8 @@ pub(crate) struct Consensus {
     write_pause: WritePauseTimer,
     auth_barrier: AuthBarrier,
     leadership_log: LeadershipLog,
+    /// The reason that was last published and logged.
+    unavailability: Option<Unavailability>,
 
     /// Database copies for the snapshot messages that Raft is about to send, by follower.
     outgoing_snapshots: BTreeMap<MemberId, Arc<dyn DbCopy>>,
@@ -107,6 +109,7 @@ impl Consensus {
             write_pause: WritePauseTimer::new(&shared.options, status.applied),
             auth_barrier: AuthBarrier::default(),
             leadership_log: LeadershipLog::default(),
+            unavailability: None,
             outgoing_snapshots: BTreeMap::new(),
             was_log_queue_full: false,
             is_stopping: false,
@@ -133,7 +136,8 @@ impl Consensus {
         self.poll_applied_index();
 
         self.process_commands();
-        if let Some(ctx) = self.reads.issue_context() {
+        let is_available = self.raft_node.unavailability().is_none();
+        if let Some(ctx) = self.reads.issue_context(is_available) {
             self.feed(RaftInput::ReadIndex(ctx));
         }
 
@@ -160,7 +164,11 @@ impl Consensus {
         self.shared.consensus.release_proposal_bytes(command.proposal_bytes());
 
         match command {
-            Command::Propose { id, data } => self.propose(id, RaftInput::Propose { id, data }),
+            Command::Propose { id, data, patience } => {
+                let tick = self.shared.options.tick;
+                let patience_ticks = patience.map(|time| time.div_duration_f64(tick).ceil() as u64);
+                self.feed(RaftInput::Propose { id, data, patience_ticks });
+            }
             Command::ProposeAsLeader { id, term, data, on_commit } => {
                 let index = self.raft_node.status().last.next();
                 self.feed(RaftInput::ProposeAsLeader { id, term, data });
@@ -175,7 +183,7 @@ impl Consensus {
                 // Raft drops a configuration change unless it knows that the previous one has been
                 // applied. That may have just happened, so report the latest applied index first.
                 self.poll_applied_index();
-                self.propose(id, RaftInput::ProposeConfChange { id, change });
+                self.feed(RaftInput::ProposeConfChange { id, change });
             }
             Command::Read { reply_sender } => self.reads.add(reply_sender),
             Command::Peer { message, bytes, db_claim } => {
@@ -194,13 +202,6 @@ impl Consensus {
         }
     }
 
-    fn propose(&mut self, id: u64, proposal: RaftInput) {
-        self.feed(proposal);
-        if self.raft_node.has_waiting_proposals() && self.shared.pending_proposals.is_pending(id) {
-            self.waiters.record_queued(id);
-        }
-    }
-
     /// Drops waiting proposals whose callers have given up, as upstream does. If a lock's key were
     /// written after its request had timed out, it would block every other client of that lock.
     fn drop_abandoned_proposals(&mut self) {
@@ -208,10 +209,9 @@ impl Consensus {
             return;
         }
 
-        let abandoned_ids = self.waiters.take_abandoned(&self.shared.pending_proposals);
-        if !abandoned_ids.is_empty() {
-            self.raft_node.drop_waiting_proposals(|id| abandoned_ids.contains(&id));
-        }
+        let pending_proposals = &self.shared.pending_proposals;
+        self.raft_node
+            .drop_abandoned_proposals(|id| id != NO_CALLER_ID && !pending_proposals.is_pending(id));
     }
 
     fn feed(&mut self, input: RaftInput) {
@@ -277,11 +277,7 @@ impl Consensus {
                 self.reads.confirm(ctx, index);
                 self.reads.complete_up_to(self.apply_progress.applied_index());
             }
-            Effect::Refuse { id, reason } => {
-                tracing::debug!(%reason, "proposal refused");
-                self.shared.stats.proposals_failed.inc();
-                self.shared.pending_proposals.complete(id, Err(RequestError::TooManyRequests));
-            }
+            Effect::Refuse { id, reason } => self.on_proposal_refused(id, reason),
             // The apply thread takes the snapshot of its current state, at this index or later.
             Effect::TakeSnapshot { .. } => self.shared.apply.take_snapshot(),
             Effect::ReadLog(read) => {
@@ -292,6 +288,17 @@ impl Consensus {
                 self.on_leader_changed(role, leader.unwrap_or(MemberId::NONE), term);
             }
         }
+    }
+
+    fn on_proposal_refused(&self, id: u64, reason: RefuseReason) {
+        tracing::debug!(%reason, "proposal refused");
+        self.shared.stats.proposals_failed.inc();
+        let error = match reason {
+            RefuseReason::NoLeader => RequestError::NotProposed,
+            RefuseReason::Unavailable => RequestError::TurnedAway,
+            RefuseReason::ApplyBacklog | RefuseReason::Dropped(_) => RequestError::TooManyRequests,
+        };
+        self.shared.pending_proposals.complete(id, Err(error));
     }
 
     fn on_message_rejected(&mut self, from: MemberId, error: &StepError) {
@@ -309,6 +316,10 @@ impl Consensus {
                  again. Otherwise see \"When two clusters have the same ID\" in \
                  docs/guides/repair.md"
             ))),
+            // A peer still takes this member for the leader. It repeats reads by itself.
+            StepError::Dropped(ProposeError::NoLeader) => {
+                tracing::debug!("remote-peer-id" = %from, "dropped a request for the leader");
+            }
             _ => tracing::warn!("remote-peer-id" = %from, %error, "ignored an invalid message"),
         }
     }
@@ -358,6 +369,9 @@ impl Consensus {
             .set_quorum_depends_on_full_disk(self.raft_node.quorum_depends_on_full_disk());
         self.shared.log.retain_entries_from(self.raft_node.oldest_entry_for_followers());
 
+        if self.raft_node.unavailability().is_some() {
+            self.reads.turn_away(now);
+        }
         self.reads.drop_cancelled();
         self.drop_abandoned_proposals();
         self.sync_commit_index_when_idle(now);
@@ -410,8 +424,28 @@ impl Consensus {
             is_view_linearizable,
             is_lone_leader,
         });
+        self.publish_unavailability();
 
         self.shared.consensus.restrict_to_consensus_thread(self.is_stopping);
+    }
+
+    /// Publishes and logs whether this member is unavailable, if that has changed. Clients that use
+    /// another member hide the fault, so the operator has no other sign of it.
+    fn publish_unavailability(&mut self) {
+        let unavailability = self.raft_node.unavailability();
+        if unavailability == self.unavailability {
+            return;
+        }
+        self.unavailability = unavailability;
+        self.shared.status.set_unavailability(unavailability);
+
+        match unavailability {
+            Some(reason) => tracing::warn!(
+                reason = reason.name(),
+                "this member is unavailable, and sends clients to other members; run etcdctl doctor"
+            ),
+            None => tracing::info!("this member is available again"),
+        }
     }
 }
 

@@ -21,9 +21,10 @@ use mainstay_limits::Limit;
 use mainstay_membership::Membership;
 use mainstay_mvcc::{KvHash, MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_raft_node::Unavailability;
 use mainstay_types::{Index, MemberId, Term, Version};
 use prost::Message;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::admission::{ProposalPermit, ProposalRoute};
 use crate::apply::view_slot::ViewSummary;
@@ -109,9 +110,29 @@ pub struct PublishedRaftStatus {
 #[derive(Clone)]
 pub struct MemberHandle {
     pub(crate) shared: Arc<Shared>,
+    /// See [`MemberHandle::with_patience`].
+    patience: Option<Duration>,
 }
 
 impl MemberHandle {
+    pub(crate) fn new(shared: Arc<Shared>) -> MemberHandle {
+        MemberHandle { shared, patience: None }
+    }
+
+    /// Returns a handle for a client that can use another member, if `patience` is set.
+    ///
+    /// While this member is unavailable, it starts none of the handle's writes and linearizable
+    /// reads. They fail with `TurnedAway` once they have waited for `patience`.
+    #[must_use]
+    pub fn with_patience(&self, patience: Option<Duration>) -> MemberHandle {
+        MemberHandle { shared: Arc::clone(&self.shared), patience }
+    }
+
+    /// Returns a receiver of the reason why this member is unavailable, if it is.
+    pub fn unavailability(&self) -> watch::Receiver<Option<Unavailability>> {
+        self.shared.status.unavailability()
+    }
+
     /// Returns the ids of this member and its cluster.
     pub fn identity(&self) -> MemberIdentity {
         self.shared.identity
@@ -194,7 +215,7 @@ impl MemberHandle {
     ///
     /// # Errors
     /// Returns `TooManyRequests` if Raft's queue is full, a timeout error if the request timeout
-    /// expires, or `Stopped` if the member is stopping.
+    /// expires, `TurnedAway` if the member is unavailable, or `Stopped` if it is stopping.
     pub async fn read_barrier(&self) -> Result<(), RequestError> {
         // A planted bug, which proves that etcd's robustness suite detects stale reads.
         if fail_value!("mainstaySkipReadIndex").is_some() {
@@ -219,7 +240,8 @@ impl MemberHandle {
                 .map_err(|_| self.classify_timeout(start))?,
         };
 
-        let (reply_sender, reply_receiver) = ReadReplySender::new();
+        let (mut reply_sender, reply_receiver) = ReadReplySender::new();
+        reply_sender.turn_away_at = self.patience.map(|patience| start + patience);
         self.send_batched(Command::Read { reply_sender })?;
         let result = self.recv_with_timeout(start, reply_receiver).await;
         if result == Err(RequestError::Timeout) {
@@ -279,8 +301,9 @@ impl MemberHandle {
     ///
     /// # Errors
     /// Returns `Apply` if the state machine rejects the request, `TooLarge` if it exceeds
-    /// `--max-request-bytes`, and `TooManyRequests` if the member is overloaded. After a timeout
-    /// error or `Stopped`, the request may still take effect.
+    /// `--max-request-bytes`, and `TooManyRequests` if the member is overloaded. `NotProposed` and
+    /// `TurnedAway` mean that the request never takes effect. After a timeout error or `Stopped`,
+    /// it still may.
     pub fn propose_as<M: Message>(
         &self,
         auth_info: &AuthInfo,
@@ -394,7 +417,9 @@ impl MemberHandle {
         let result = Box::pin(tokio::time::timeout(self.request_timeout(), permit_future)).await;
         let Ok(permit) = result else {
             self.shared.stats.proposals_failed.inc();
-            return Err(RequestError::Timeout);
+            // Under overload, a retry would only add to it.
+            let has_leader = self.shared.status.has_leader();
+            return Err(if has_leader { RequestError::Timeout } else { RequestError::NotProposed });
         };
         self.queue_proposal(id, data, route, permit)
     }
@@ -418,7 +443,7 @@ impl MemberHandle {
         }
 
         let reply_receiver = self.shared.pending_proposals.register(id);
-        let command = Command::Propose { id, data };
+        let command = Command::Propose { id, data, patience: self.patience };
         let result = if is_write { self.send_batched(command) } else { self.send(command) };
         if let Err(error) = result {
             self.shared.pending_proposals.remove(id);

@@ -65,6 +65,7 @@ pub use apply::view_slot::ViewSummary;
 pub use archive::ArchiveLink;
 pub use delays::RecentDelays;
 pub use handle::{MemberHandle, PublishedRaftStatus};
+pub use mainstay_raft_node::Unavailability;
 pub use memory_warning::MemoryWarning;
 pub use options::{Bootstrap, ByteLimits, CompactionRetention, RuntimeOptions};
 pub use peers::transport::{
@@ -215,7 +216,7 @@ fn start_threads(
         AssembledMember::new(options, env, booted, read_pool);
 
     let mut runtime = MemberRuntime {
-        handle: MemberHandle { shared },
+        handle: MemberHandle::new(shared),
         ready,
         shutdown_sender: Some(shutdown_sender),
         part_threads: Vec::new(),

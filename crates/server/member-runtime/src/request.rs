@@ -42,6 +42,16 @@ pub enum RequestError {
     /// There is no leader.
     #[error("etcdserver: no leader")]
     NoLeader,
+    /// The request found no leader within the request timeout, and will never take effect. Go's
+    /// client sends it again.
+    #[error("context deadline exceeded")]
+    NotProposed,
+    /// This member is unavailable, and the request will never take effect. Only a handle with a
+    /// [patience](crate::MemberHandle::with_patience) returns this.
+    #[error(
+        "context deadline exceeded: this member is unavailable, and has not executed the request"
+    )]
+    TurnedAway,
     /// No response within the request timeout; the request may still take effect.
     #[error("etcdserver: request timed out")]
     Timeout,

@@ -23,7 +23,7 @@ use crate::admission::Admission;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::ApplyHandle;
 use crate::apply::published_state::PublishedState;
-use crate::consensus::command::{Command, PendingRead, ReadReplySender};
+use crate::consensus::command::{Command, NO_CALLER_ID, PendingRead, ReadReplySender};
 use crate::consensus::events::{EventQueue, MemberEvent};
 use crate::consensus::raft_lock::RaftLock;
 use crate::consensus::status::ConsensusStatus;
@@ -147,7 +147,8 @@ impl Shared {
         request.id = self.request_ids.next();
         let data = Bytes::from(request.encode_to_vec());
         // Callers retry on their next tick, so a dropped proposal is harmless.
-        let _ = self.consensus.try_send(Command::Propose { id: request.id, data });
+        let _ =
+            self.consensus.try_send(Command::Propose { id: NO_CALLER_ID, data, patience: None });
     }
 
     /// Proposes like [`Shared::propose_without_waiting`], but only if this member still leads in

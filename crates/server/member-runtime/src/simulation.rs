@@ -65,7 +65,7 @@ impl SimulatedMember {
         let (pool, _) = ReadPool::new(0);
         let AssembledMember { shared, applier, parts, ready, .. } =
             AssembledMember::new(options, env, booted, pool);
-        (SimulatedMember { handle: MemberHandle { shared }, applier, ready }, parts)
+        (SimulatedMember { handle: MemberHandle::new(shared), applier, ready }, parts)
     }
 
     /// Returns whether startup is complete, at which point a server would accept clients.

@@ -3,6 +3,8 @@
 //! As long as the leader stays the same, a member must append or forward each such proposal within
 //! a few of its own ticks, however many writes are waiting.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
@@ -19,6 +21,8 @@ pub(super) struct MaintenanceChecker {
     leadership: Option<(MemberId, Term)>,
     ticks: u64,
     pending: Vec<PendingMaintenance>,
+    /// A stalled Raft may receive these proposals long after their callers have given up.
+    abandoned_ids: BTreeSet<u64>,
 }
 
 struct PendingMaintenance {
@@ -50,7 +54,8 @@ impl MaintenanceChecker {
             && raft.entry_term(status.applied.next()).is_some_and(|term| term < status.term);
         match input {
             RaftInput::Tick => self.check_deadline(raft),
-            RaftInput::Propose { id, data } if is_maintenance(data) => {
+            // An unavailable member may hold a proposal whose client can use another one.
+            RaftInput::Propose { id, data, patience_ticks: None } if is_maintenance(data) => {
                 self.track(data.clone(), Some(*id));
             }
             RaftInput::ProposeConfChange { id, .. } if !must_hold_changes => {
@@ -59,6 +64,9 @@ impl MaintenanceChecker {
             RaftInput::ProposeAsLeader { term, data, .. } if is_leader && *term == status.term => {
                 self.track(data.clone(), None);
             }
+            // Its sender proposes it again.
+            RaftInput::Peer(message)
+                if message.is_bound_proposal() && message.term != status.term => {}
             RaftInput::Peer(message) if is_leader && message.kind == MessageKind::Prop => {
                 for entry in &message.entries {
                     let is_due = match entry.kind {
@@ -76,12 +84,16 @@ impl MaintenanceChecker {
     }
 
     fn track(&mut self, key: Bytes, proposal_id: Option<u64>) {
+        if proposal_id.is_some_and(|id| self.abandoned_ids.contains(&id)) {
+            return;
+        }
         let due_tick = self.ticks + WAIT_TICKS_MAX;
         self.pending.push(PendingMaintenance { key, proposal_id, due_tick });
     }
 
     /// Stops expecting a proposal whose caller has given up, because the member must then drop it.
     pub(super) fn abandon(&mut self, proposal_id: u64) {
+        self.abandoned_ids.insert(proposal_id);
         self.pending.retain(|pending| pending.proposal_id != Some(proposal_id));
     }
 

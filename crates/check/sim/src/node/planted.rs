@@ -142,14 +142,19 @@ impl PlantedBug {
                     .push(Effect::ReadReady { ctx: *ctx, index: status.commit });
                 return None;
             }
-            (_, RaftInput::Propose { id, data }) => {
-                return self.intercept_proposal(raft, *id, data.clone());
+            (_, RaftInput::Propose { id, data, patience_ticks }) => {
+                return self.intercept_proposal(raft, *id, data.clone(), *patience_ticks);
+            }
+            (Bug::TermUnchecked, RaftInput::Peer(message)) if message.is_bound_proposal() => {
+                message.term = Term(0);
+                message.commit = Index(0);
             }
             (Bug::RevokeByDeposed, RaftInput::ProposeAsLeader { id, data, .. })
                 if is_revocation(data) =>
             {
                 let due_tick = self.state.ticks + self.rng.below(50);
-                let proposal = RaftInput::Propose { id: *id, data: data.clone() };
+                let proposal =
+                    RaftInput::Propose { id: *id, data: data.clone(), patience_ticks: None };
                 self.state.delayed_inputs.push(DelayedInput { due_tick, input: proposal });
                 return None;
             }
@@ -229,14 +234,20 @@ impl PlantedBug {
         raft: &mut RaftNode,
         id: u64,
         data: Bytes,
+        patience_ticks: Option<u64>,
     ) -> Option<RaftInput> {
-        let make_input = || RaftInput::Propose { id, data: data.clone() };
+        let make_input = || RaftInput::Propose { id, data: data.clone(), patience_ticks };
         let was_deposed = std::mem::take(&mut self.state.was_deposed);
         let due_tick = self.state.ticks + self.rng.below(50);
 
         match self.bug {
             Bug::QueuedProposalLost if was_deposed => return None,
             Bug::QueuedProposalDuplicated if was_deposed => raft.feed(make_input()),
+            Bug::TurnedAwayButProposed
+                if patience_ticks.is_some() && raft.unavailability().is_some() =>
+            {
+                raft.feed(RaftInput::Propose { id, data: data.clone(), patience_ticks: None });
+            }
             Bug::ProposedTwice if raft.status().leader.is_none() => {
                 self.state.delayed_inputs.push(DelayedInput { due_tick, input: make_input() })
             }

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use mainstay_env::{Clock as _, Rng as _};
 use mainstay_limits::ClientLimits;
@@ -27,6 +28,8 @@ use crate::schedule::ANY_INCARNATION;
 const TASK_TIMEOUT: Time = 8 * SECOND;
 /// One in this many writes has a client that gives up before the normal timeout.
 const EARLY_TIMEOUT_ONE_IN: u64 = 8;
+/// How long an unavailable member holds a request before it turns the client away.
+const PATIENCE: Duration = Duration::from_millis(250);
 
 pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = Result<T, RequestError>>>>;
 
@@ -59,8 +62,10 @@ impl RunningNode {
         request: ClientRequest,
     ) -> Result<(), ExitReason> {
         let ClientRequest { op, operation, is_forwarded } = request;
-        let handle = self.handle().clone();
         let is_renewal = matches!(operation, Operation::KeepAlive(_));
+        // Half of the requests come from clients that can use another member.
+        let can_fail_over = op.is_multiple_of(2) && !is_renewal;
+        let handle = self.handle().with_patience(can_fail_over.then_some(PATIENCE));
         let is_write = matches!(operation, Operation::Propose(_) | Operation::ChangeMembership(_));
 
         let future: BoxFuture<ClientReply> = match operation {
@@ -234,7 +239,13 @@ impl RunningNode {
             Ok(reply) => reply,
             Err(RequestError::Apply(error)) => ClientReply::Applied(Err(error)),
             Err(RequestError::LeaseNotFound) => ClientReply::LeaseNotFound,
-            Err(RequestError::TooManyRequests | RequestError::NoLeader) => {
+            Err(
+                error @ (RequestError::TooManyRequests
+                | RequestError::NoLeader
+                | RequestError::NotProposed
+                | RequestError::TurnedAway),
+            ) => {
+                ctx.stats.add("requests turned away", (error == RequestError::TurnedAway).into());
                 ctx.checkers.record_refused_proposal(op);
                 ClientReply::Refused
             }

@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 const EXTRA_SEEDS_MAX: u64 = 260;
 
 /// Counters that must be nonzero, to prove that the seeds exercise the situations they should test.
-const REQUIRED_EVENTS: [&str; 42] = [
+const REQUIRED_EVENTS: [&str; 43] = [
     "members stopped for lost entries",
     "members stopped for divergence",
     "fault: thread stalled",
@@ -25,6 +25,7 @@ const REQUIRED_EVENTS: [&str; 42] = [
     "transfers by leaders whose appliers lag",
     "pauses of the writes",
     "proposals abandoned without a leader",
+    "requests turned away",
     "elections",
     "leaders elected with slow syncs",
     "snapshots for a stalled log",

@@ -11,7 +11,8 @@ fn cluster_with_proposal() -> TestCluster {
     let mut cluster = TestCluster::new(3);
     cluster.feed(MemberId(1), RaftInput::Campaign);
     cluster.run_ticks(3);
-    cluster.feed(MemberId(1), RaftInput::Propose { id: 1, data: payload("a") });
+    cluster
+        .feed(MemberId(1), RaftInput::Propose { id: 1, data: payload("a"), patience_ticks: None });
     cluster
 }
 

@@ -2,6 +2,7 @@
 
 mod acknowledgments;
 mod cluster;
+mod faulty_members;
 mod forged_messages;
 mod new_leader;
 mod snapshot_policy;
@@ -94,7 +95,7 @@ fn sole_voter_becomes_leader_after_first_persist() {
 fn batched_proposals_share_one_disk_write() {
     let mut member = new_leader(|_| {});
     for id in 0..100 {
-        member.feed(RaftInput::Propose { id, data: payload("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x"), patience_ticks: None });
     }
 
     let mut effects = Vec::new();
@@ -118,7 +119,7 @@ fn leader_with_full_apply_backlog() -> RaftNode {
         config.proposal_timeout_ticks = 1;
     });
     for id in 0..12 {
-        member.feed(RaftInput::Propose { id, data: payload("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x"), patience_ticks: None });
     }
 
     // Persist and commit the entries without applying them.
@@ -127,7 +128,7 @@ fn leader_with_full_apply_backlog() -> RaftNode {
     let Some(Effect::Persist { write_id, .. }) = effects.first() else { panic!("{effects:?}") };
     member.feed(RaftInput::Persisted(*write_id));
 
-    member.feed(RaftInput::Propose { id: 99, data: payload("y") });
+    member.feed(RaftInput::Propose { id: 99, data: payload("y"), patience_ticks: None });
     effects.clear();
     member.flush(&mut effects);
     assert!(member.has_waiting_proposals(), "{effects:?}");
@@ -171,7 +172,7 @@ fn proposals_without_leader_stay_queued_until_timeout_or_election() {
         config.proposals_waiting_bytes = 2 * ITEM_OVERHEAD_BYTES;
     });
     for id in 1..=3 {
-        member.feed(RaftInput::Propose { id, data: payload("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x"), patience_ticks: None });
     }
 
     let collect_refused_ids = |effects: Vec<Effect>| -> Vec<u64> {
@@ -190,7 +191,7 @@ fn proposals_without_leader_stay_queued_until_timeout_or_election() {
     assert_eq!(collect_refused_ids(persist_and_apply(&mut member)), [1, 2]);
 
     // Once there is a leader, waiting proposals are forwarded to it.
-    member.feed(RaftInput::Propose { id: 4, data: payload("z") });
+    member.feed(RaftInput::Propose { id: 4, data: payload("z"), patience_ticks: None });
     member.feed(heartbeat(MemberId(2), Term(5)));
     let messages = take_sent_messages(&mut member);
     assert!(
@@ -210,7 +211,7 @@ fn invalid_peer_message_is_reported_as_ignored() {
 #[test]
 fn single_voter_confirms_read_index_immediately() {
     let mut member = new_leader(|config| config.read_epoch = u64::MAX - 1);
-    member.feed(RaftInput::Propose { id: 1, data: payload("x") });
+    member.feed(RaftInput::Propose { id: 1, data: payload("x"), patience_ticks: None });
     persist_and_apply(&mut member);
 
     member.feed(RaftInput::ReadIndex(7));
@@ -268,7 +269,10 @@ fn leader_queues_proposals_while_followers_stop_applying_entries() {
         (1..=3).map(MemberId).filter(|id| *id != leader).map(|id| (id, vec![])).collect();
 
     for id in 0..40 {
-        cluster.feed(leader, RaftInput::Propose { id, data: large_payload.clone() });
+        cluster.feed(
+            leader,
+            RaftInput::Propose { id, data: large_payload.clone(), patience_ticks: None },
+        );
         cluster.run_ticks(1);
     }
     assert!(
@@ -331,7 +335,11 @@ fn overloaded_follower_drops_appends_without_rejecting_them() {
 fn applied_entries_are_evicted_when_over_memory_limit() {
     let mut member = new_leader(|config| config.catchup_bytes = 10_000);
     for id in 0..20 {
-        member.feed(RaftInput::Propose { id, data: Bytes::from(vec![7; 4_000]) });
+        member.feed(RaftInput::Propose {
+            id,
+            data: Bytes::from(vec![7; 4_000]),
+            patience_ticks: None,
+        });
         persist_and_apply(&mut member);
     }
     assert_eq!(member.memory_usage().applied, 2 * (4_000 + ITEM_OVERHEAD_BYTES));
@@ -395,7 +403,7 @@ fn proposal_during_leadership_transfer_is_applied_exactly_once() {
     let successor = cluster.offline_members[0];
 
     cluster.feed(leader, RaftInput::TransferLeader(successor));
-    cluster.feed(leader, RaftInput::Propose { id: 5, data: payload("kept") });
+    cluster.feed(leader, RaftInput::Propose { id: 5, data: payload("kept"), patience_ticks: None });
     assert_eq!(cluster.refusals, [], "the proposal should be queued");
 
     cluster.offline_members.clear();
@@ -468,7 +476,8 @@ fn followers(leader: MemberId) -> [MemberId; 2] {
 /// Advances the cluster by `ticks`, submitting a proposal to `member` before each tick.
 fn propose_each_tick(cluster: &mut TestCluster, member: MemberId, ticks: u64) {
     for id in 0..ticks {
-        cluster.feed(member, RaftInput::Propose { id, data: payload("x") });
+        let data = payload(&format!("x{id}"));
+        cluster.feed(member, RaftInput::Propose { id, data, patience_ticks: None });
         cluster.run_ticks(1);
     }
 }
@@ -488,7 +497,7 @@ fn leader_with_stalled_disk_transfers_leadership_to_reachable_follower() {
     assert_eq!(
         cluster.applied[&unreachable_follower]
             .iter()
-            .filter(|entry| entry.data == payload("x"))
+            .filter(|entry| entry.data.starts_with(b"x"))
             .count(),
         15
     );
@@ -524,8 +533,7 @@ fn leader_replaced_while_paused_forwards_proposals_to_new_leader() {
     cluster.members.insert(paused_id, paused_member);
     cluster.offline_members.clear();
 
-    cluster.feed(paused_id, RaftInput::Resumed);
-    cluster.feed(paused_id, RaftInput::Propose { id: 1, data: payload("x") });
+    cluster.feed(paused_id, RaftInput::Propose { id: 1, data: payload("x"), patience_ticks: None });
     cluster.run_ticks(5);
     assert!(cluster.applied[&paused_id].iter().any(|entry| entry.data == payload("x")));
 }
@@ -631,7 +639,7 @@ fn follower_forwards_accepted_proposal_even_if_leader_has_exited() {
     let leader = cluster.leader();
     let follower = cluster.members.get_mut(&followers(leader)[0]).expect("the member exists");
 
-    follower.feed(RaftInput::Propose { id: 1, data: payload("x") });
+    follower.feed(RaftInput::Propose { id: 1, data: payload("x"), patience_ticks: None });
     follower.feed(RaftInput::PeerExited(leader));
     let messages = take_sent_messages(follower);
     assert!(
@@ -664,10 +672,17 @@ fn former_leader_forwards_queued_proposals_to_new_leader() {
     cluster.stalled_appliers.insert(leader, Vec::new());
     cluster.feed(
         leader,
-        RaftInput::Propose { id: 1, data: vec![7; BACKLOG_BYTES_MAX as usize].into() },
+        RaftInput::Propose {
+            id: 1,
+            data: vec![7; BACKLOG_BYTES_MAX as usize].into(),
+            patience_ticks: None,
+        },
     );
     cluster.run_ticks(2);
-    cluster.feed(new_leader, RaftInput::Propose { id: 2, data: payload("held") });
+    cluster.feed(
+        new_leader,
+        RaftInput::Propose { id: 2, data: payload("held"), patience_ticks: None },
+    );
     cluster.run_ticks(2);
     let is_applied = |cluster: &TestCluster| {
         cluster.applied[&new_leader].iter().any(|entry| entry.data == payload("held"))
@@ -689,7 +704,7 @@ fn leader_transfers_leadership_after_write_stalls_for_election_timeout() {
     cluster.run_ticks(60);
     assert_eq!(cluster.leader(), leader, "an idle leader does not need its disk");
 
-    cluster.feed(leader, RaftInput::Propose { id: 5, data: payload("slow") });
+    cluster.feed(leader, RaftInput::Propose { id: 5, data: payload("slow"), patience_ticks: None });
     cluster.run_ticks(9);
     assert_eq!(cluster.leader(), leader, "a short stall is tolerated");
 
@@ -835,7 +850,7 @@ fn forwarded_proposals_are_queued_until_new_leader_is_known() {
 fn unsent_proposals_are_retried_until_timeout() {
     let mut member = new_member(3, |_| {});
     member.feed(heartbeat(MemberId(2), Term(5)));
-    member.feed(RaftInput::Propose { id: 1, data: payload("first") });
+    member.feed(RaftInput::Propose { id: 1, data: payload("first"), patience_ticks: None });
     let take_proposals = |member: &mut RaftNode| {
         let messages = take_sent_messages(member).into_iter();
         messages.filter(|message| message.kind == MessageKind::Prop).collect::<Vec<Message>>()
@@ -889,7 +904,10 @@ fn cluster_replicates_serves_reads_and_sends_snapshot_to_lagging_member() {
     cluster.offline_members.push(offline_follower);
     for id in 0..300 {
         let proposer = if id % 2 == 0 { leader } else { follower };
-        cluster.feed(proposer, RaftInput::Propose { id, data: payload(&format!("p{id}")) });
+        cluster.feed(
+            proposer,
+            RaftInput::Propose { id, data: payload(&format!("p{id}")), patience_ticks: None },
+        );
     }
     cluster.run_ticks(5);
     cluster.feed(follower, RaftInput::ReadIndex(1));
@@ -939,7 +957,7 @@ fn committed_entry_survives_leader_failover() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
-    cluster.feed(leader, RaftInput::Propose { id: 1, data: payload("kept") });
+    cluster.feed(leader, RaftInput::Propose { id: 1, data: payload("kept"), patience_ticks: None });
     cluster.run_ticks(2);
 
     cluster.offline_members.push(leader);

@@ -15,7 +15,10 @@ fn membership_change_waits_until_new_leader_has_applied_earlier_terms() {
         let new_leader = MemberId(old_leader.0 % 3 + 1);
 
         cluster.stalled_appliers.insert(new_leader, Vec::new());
-        cluster.feed(old_leader, RaftInput::Propose { id: 1, data: "write".into() });
+        cluster.feed(
+            old_leader,
+            RaftInput::Propose { id: 1, data: "write".into(), patience_ticks: None },
+        );
         cluster.feed(old_leader, RaftInput::TransferLeader(new_leader));
         cluster.run_ticks(1);
         assert_eq!(cluster.leader(), new_leader);

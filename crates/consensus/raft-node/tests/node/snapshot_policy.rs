@@ -14,7 +14,7 @@ fn snapshots_are_taken_one_at_a_time_at_configured_interval() {
 
     let mut snapshot_indexes = Vec::new();
     for id in 0..400 {
-        member.feed(RaftInput::Propose { id, data: payload("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x"), patience_ticks: None });
         for effect in persist_and_apply(&mut member) {
             match effect {
                 Effect::TakeSnapshot { index } => snapshot_indexes.push(index),
@@ -49,7 +49,7 @@ fn log_is_compacted_at_least_as_often_as_snapshots_are_taken() {
     });
 
     for id in 0..30 {
-        member.feed(RaftInput::Propose { id, data: payload("x") });
+        member.feed(RaftInput::Propose { id, data: payload("x"), patience_ticks: None });
         persist_and_apply(&mut member);
     }
 

@@ -128,16 +128,32 @@ fn newer_term_is_adopted_unless_tentative_or_disruptive() {
 }
 
 #[test]
-fn forwarded_request_is_handled_whatever_its_term() {
+fn forwarded_read_is_handled_whatever_its_term() {
     for (role, config) in enumerate_setups() {
-        for kind in [Prop, ReadIndex] {
-            let run = |term| {
-                let mut raft = new_member(role, config.clone());
-                let result = raft.step(build_message(kind, term));
-                (result, drain_messages(&mut raft), raft.status())
-            };
-            assert_eq!(run(TERM - 1), run(0));
-            assert_eq!(run(TERM + 1), run(0));
+        let run = |term| {
+            let mut raft = new_member(role, config.clone());
+            let result = raft.step(build_message(ReadIndex, term));
+            (result, drain_messages(&mut raft), raft.status())
+        };
+        assert_eq!(run(TERM - 1), run(0));
+        assert_eq!(run(TERM + 1), run(0));
+    }
+}
+
+#[test]
+fn bound_proposal_is_dropped_by_all_but_leader_of_its_term() {
+    for (role, config) in enumerate_setups() {
+        for term in [TERM - 1, TERM, TERM + 1] {
+            let mut raft = new_member(role, config.clone());
+            let old_status = raft.status();
+            raft.step(build_message(Prop, term)).expect("the input is valid");
+
+            if old_status.role == Role::Leader && term == TERM {
+                assert_eq!(raft.status().last, old_status.last.next());
+            } else {
+                assert_eq!(drain_messages(&mut raft), []);
+                assert_eq!(raft.status(), old_status);
+            }
         }
     }
 }

@@ -14,7 +14,7 @@ use mainstay_connections::{
     ConnectionAdmission, MessageReservation, reject_excess_call, too_large_status,
 };
 use mainstay_grpc::method::{Method, Rpc, RpcKind};
-use mainstay_grpc::{Status, errors};
+use mainstay_grpc::{Status, errors, failover};
 use mainstay_insight::InsightCollector;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_member_runtime::WatchClient;
@@ -26,6 +26,11 @@ use super::chunks::ResponseChunks;
 pub(crate) const SMALL_RESPONSE_MEMORY_BYTES: usize = 2 * SMALL_MESSAGE_BYTES_MAX;
 /// Size of the field names and numbers of a key-value pair in JSON.
 const JSON_PAIR_OVERHEAD_BYTES: usize = 128;
+/// An unavailable member holds a call of Go's client for the call's timeout divided by this number,
+/// and at least for [`GO_PATIENCE_MIN`]. That client gives up after 100 attempts, and with only one
+/// endpoint they must last until its deadline.
+const GO_PATIENCE_DIVISOR: u32 = 50;
+const GO_PATIENCE_MIN: Duration = Duration::from_millis(250);
 
 /// The client at the other end of a connection.
 #[derive(Debug, Default)]
@@ -250,6 +255,26 @@ impl RpcCall {
         self.metadata.get("hasleader").is_some_and(|value| value == "true")
     }
 
+    /// Returns whether the client is known to try its next endpoint when it is turned away.
+    pub(crate) fn can_fail_over(&self) -> bool {
+        self.protocol == Protocol::Grpc
+            && (self.metadata.contains_key("client-api-version")
+                || self.metadata.contains_key(failover::HEADER))
+    }
+
+    /// Returns how long the call waits for an unavailable member before it is turned away, or
+    /// `None` if it never is. The result is less than `request_timeout`.
+    pub(crate) fn patience(&self, request_timeout: Duration) -> Option<Duration> {
+        // Go's client does not repeat a stream.
+        if self.method.kind != RpcKind::Unary || !self.can_fail_over() {
+            return None;
+        }
+        if self.metadata.contains_key(failover::HEADER) {
+            return Some(Duration::ZERO);
+        }
+        Some(go_patience(self.timeout, request_timeout))
+    }
+
     /// Returns the auth token from the `token` or `authorization` header, without any `Bearer `
     /// prefix. A non-ASCII value is treated as an empty token, which matches no user.
     pub(crate) fn token(&self) -> Option<&str> {
@@ -276,5 +301,29 @@ impl RpcCall {
         let Some(value) = self.metadata.get("client-api-version") else { return Ok("unknown") };
         std::str::from_utf8(value.as_bytes())
             .map_err(|_| errors::INVALID_CLIENT_API_VERSION.status())
+    }
+}
+
+fn go_patience(call_timeout: Option<Duration>, request_timeout: Duration) -> Duration {
+    let patience = call_timeout.map_or(Duration::MAX, |timeout| timeout / GO_PATIENCE_DIVISOR);
+    patience.max(GO_PATIENCE_MIN).min(request_timeout.mul_f64(0.9))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limit and the pause are clientv3's defaults. kube-apiserver gives a write 34 s.
+    #[test]
+    fn go_client_with_one_endpoint_reaches_its_deadline_before_its_last_attempt() {
+        for timeout_secs in [1, 5, 10, 34] {
+            let mut remaining_time = Duration::from_secs(timeout_secs);
+            for _ in 0..100 {
+                let patience = go_patience(Some(remaining_time), Duration::from_secs(7));
+                remaining_time =
+                    remaining_time.saturating_sub(patience + Duration::from_millis(25));
+            }
+            assert_eq!(remaining_time, Duration::ZERO, "timeout of {timeout_secs} s");
+        }
     }
 }

@@ -6,7 +6,7 @@
 use mainstay_apply::check::InvalidRequestError;
 use mainstay_apply::{ApplyError, AuthError};
 use mainstay_backend::{BackendError, bolt};
-use mainstay_grpc::{Code, Status, errors};
+use mainstay_grpc::{Code, Status, errors, failover};
 use mainstay_member_runtime::RequestError;
 use mainstay_membership::MembershipChangeError;
 use mainstay_membership::reconfigure::ReconfigCheckError;
@@ -157,6 +157,8 @@ impl IntoStatus for RequestError {
             RequestError::TooLarge => errors::REQUEST_TOO_LARGE,
             RequestError::TooManyRequests => errors::TOO_MANY_REQUESTS,
             RequestError::NoLeader => errors::NO_LEADER,
+            RequestError::NotProposed => return Status::deadline_exceeded(),
+            RequestError::TurnedAway => return failover::turned_away_status(),
             RequestError::Timeout => errors::TIMEOUT,
             RequestError::TimeoutLeaderFailed => errors::TIMEOUT_LEADER_FAIL,
             RequestError::TimeoutConnectionLost => errors::TIMEOUT_CONNECTION_LOST,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::Deref;
+use std::time::Duration;
 
 use mainstay_apply::{AuthError, AuthInfo};
 use mainstay_grpc::Status;
@@ -15,6 +16,8 @@ pub(crate) struct Authorized<T> {
     identity: AuthInfo,
     /// Whether authentication was enabled when the request was checked.
     was_auth_enabled: bool,
+    /// See [`RpcCall::patience`](crate::api::RpcCall::patience).
+    pub(crate) patience: Option<Duration>,
 }
 
 /// Omits the request, which may contain values and passwords.
@@ -35,13 +38,13 @@ impl<T> Deref for Authorized<T> {
 impl<T> Authorized<T> {
     /// Wraps a request that `identity` is allowed to make.
     pub(super) fn new(request: T, identity: AuthInfo, was_auth_enabled: bool) -> Authorized<T> {
-        Authorized { request, identity, was_auth_enabled }
+        Authorized { request, identity, was_auth_enabled, patience: None }
     }
 
     /// Wraps a request made by this member, or by a peer that has already authorized its caller.
     /// Never use this for a request from a client.
     pub(crate) fn from_member(request: T) -> Authorized<T> {
-        Authorized { request, identity: AuthInfo::default(), was_auth_enabled: true }
+        Authorized::new(request, AuthInfo::default(), true)
     }
 
     /// Returns the identity that is recorded in the request's log entry.
@@ -103,6 +106,7 @@ impl<T: RootOnlyRequest> Authorized<T> {
             request,
             identity: self.identity.clone(),
             was_auth_enabled: self.was_auth_enabled,
+            patience: self.patience,
         }
     }
 }

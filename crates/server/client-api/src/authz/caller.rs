@@ -1,12 +1,13 @@
 //! Identifies callers by their token or client certificate.
 
+use std::future;
 use std::time::Duration;
 
 use mainstay_apply::{AuthError, AuthInfo, StoredPassword};
 use mainstay_audit::AuthMethod;
 use mainstay_credentials::{parse_token_log_index, token_fingerprint};
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Status, errors};
+use mainstay_grpc::{Status, errors, failover};
 
 use crate::api::{IntoStatus, RpcCall};
 use crate::local_member::LocalMember;
@@ -21,6 +22,8 @@ const LOGIN_POLL_INTERVAL_MAX: Duration = Duration::from_millis(320);
 pub(crate) struct Caller {
     identity: AuthInfo,
     credential: Credential,
+    /// See [`RpcCall::patience`].
+    pub(crate) patience: Option<Duration>,
 }
 
 /// The credential that a caller presented.
@@ -46,7 +49,7 @@ impl Caller {
     /// Returns a caller without an identity: a client without credentials, or any client while
     /// authentication is disabled.
     pub(crate) fn anonymous() -> Caller {
-        Caller { identity: AuthInfo::default(), credential: Credential::None }
+        Caller { identity: AuthInfo::default(), credential: Credential::None, patience: None }
     }
 
     /// Returns the user's name, and the auth revision at which the user was identified.
@@ -160,16 +163,28 @@ pub(super) async fn identify(member: &LocalMember, call: &RpcCall) -> Result<Cal
                 interval = (interval * 2).min(LOGIN_POLL_INTERVAL_MAX);
             }
         };
+        // Go's client logs in before it opens a stream, so its token is usually that new.
+        let is_movable_watch = call.method.rpc == Rpc::Watch && call.can_fail_over();
+        let patience = if is_movable_watch { Some(Duration::ZERO) } else { call.patience(timeout) };
         let catch_up = async {
-            tokio::select! {
-                biased;
-                () = wait_for_login => {}
-                // A forged token, or one issued before a restore, may refer to an entry that does
-                // not exist. Stop waiting for it once the member has caught up.
-                Ok(_) = async { Box::pin(member.read_barrier()).await } => {}
+            // A forged token, or one issued before a restore, may refer to an entry that does not
+            // exist. Stop waiting for it once the member has caught up.
+            match Box::pin(member.read_barrier_with_patience(patience)).await {
+                Ok(()) => Ok(()),
+                Err(status) if status != failover::turned_away_status() => future::pending().await,
+                Err(_) if is_movable_watch => Err(failover::watch_closed_status()),
+                Err(status) => Err(status),
             }
         };
-        tokio::time::timeout(timeout, catch_up).await.map_err(|_| errors::TIMEOUT.status())?;
+        let wait_for_either = async {
+            tokio::select! {
+                biased;
+                () = wait_for_login => Ok(()),
+                result = catch_up => result,
+            }
+        };
+        let result = tokio::time::timeout(timeout, wait_for_either).await;
+        result.map_err(|_| errors::TIMEOUT.status())??;
     }
 
     identify_now(member, call)
@@ -186,6 +201,7 @@ pub(super) fn identify_now(member: &LocalMember, call: &RpcCall) -> Result<Calle
         Some(name) => Caller {
             identity: AuthInfo { user: name.to_owned(), revision: auth.revision() },
             credential: Credential::Certificate,
+            patience: None,
         },
         None => Caller::anonymous(),
     })
@@ -212,5 +228,5 @@ pub(crate) fn identify_by_token(member: &LocalMember, token: &str) -> Result<Cal
     let is_bound_to_password = matches!(password, StoredPassword::Hash(_))
         && (owner.is_bound_to_password || revision == auth.revision());
     let credential = Credential::Token { password, has_auth_revision, is_bound_to_password };
-    Ok(Caller { identity: AuthInfo { user: owner.user, revision }, credential })
+    Ok(Caller { identity: AuthInfo { user: owner.user, revision }, credential, patience: None })
 }

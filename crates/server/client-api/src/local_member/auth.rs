@@ -1,7 +1,7 @@
 //! Login, token verification and auth proposals for [`LocalMember`].
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mainstay_apply::{ApplyReply, AuthError, AuthRequest, AuthStore, StoredPassword};
 use mainstay_credentials::{
@@ -188,8 +188,9 @@ impl LocalMember {
         &self,
         request: pb::AuthenticateRequest,
         origin: ClientOrigin,
+        patience: Option<Duration>,
     ) -> Result<pb::AuthenticateResponse, Status> {
-        self.read_barrier().await?;
+        self.read_barrier_with_patience(patience).await?;
 
         let pb::AuthenticateRequest { name, password } = request;
         // Reject a name that contains escape sequences. The password check would decode them but
@@ -300,10 +301,10 @@ impl LocalMember {
         &self,
         request: Authorized<AuthRequest>,
     ) -> Result<ApplyReply, Status> {
+        let handle = self.handle.with_patience(request.patience);
         let (request, auth_info) = request.into_parts();
         check_name_length(&request)?;
 
-        let handle = &self.handle;
         let reply = match request {
             AuthRequest::Enable => {
                 handle

@@ -11,8 +11,8 @@ use mainstay_apply::ApplyOp;
 use mainstay_audit::AuditLog;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
-use mainstay_member_runtime::DiskState;
 use mainstay_member_runtime::stats::Stats;
+use mainstay_member_runtime::{DiskState, Unavailability};
 use mainstay_metrics::{Labels, MetricSample, MetricsTable, Type};
 use mainstay_proto::etcdserverpb::{self as pb, AlarmMember};
 use mainstay_tls::{TlsExpiryTracker, TlsFileExpiry};
@@ -156,6 +156,17 @@ fn report_internal_health(table: &mut MetricsTable, member: &LocalMember) {
         "mainstay_stuck_threads",
         "Number of threads that have pending work and have made no progress for five seconds.",
         member.stats().stuck.load().names.len() as f64,
+    );
+    let current_reason = *member.unavailability().borrow();
+    let to_sample = |reason: Unavailability| {
+        let labels = vec![("reason", reason.name().to_owned())];
+        MetricSample::Value(labels, f64::from(current_reason == Some(reason)))
+    };
+    table.add(
+        Type::Gauge,
+        "mainstay_unavailable",
+        "Whether this member cannot serve writes, and sends clients to other members.",
+        Unavailability::ALL.map(to_sample).into(),
     );
     table.counter(
         "mainstay_contained_panics_total",

@@ -85,7 +85,8 @@ impl Services {
     ) -> Result<(), Status> {
         let request: pb::AuthenticateRequest = decode(request)?;
         let origin = ClientOrigin::from_address(&call.client.address);
-        let mut reply = self.member().authenticate(request, origin).await?;
+        let patience = call.patience(self.member().request_timeout());
+        let mut reply = self.member().authenticate(request, origin, patience).await?;
         call.client.admission.mark_trusted();
 
         reply.header = self.complete_header(reply.header);

@@ -43,7 +43,7 @@ impl Services {
 
         // Catch up before rejecting the write. A lagging member may not have the key yet, or may
         // not have applied the deletions that freed up space.
-        Box::pin(self.member().read_barrier()).await?;
+        Box::pin(self.member().read_barrier_before_proposal(authorized.patience)).await?;
         let Some((prefix, quota_bytes)) = find_exceeded_quota()? else { return Ok(()) };
 
         // Log with exponential backoff: on the 1st, 2nd, 4th, 8th rejection, and so on.

@@ -160,6 +160,7 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("mainstay_db_pending_bytes", Any),
     ("mainstay_raft_unapplied_bytes", Any),
     ("mainstay_stuck_threads", Any),
+    ("mainstay_unavailable", Any),
     ("mainstay_contained_panics_total", Zero),
     ("mainstay_disk_free_bytes", Positive),
     ("mainstay_disk_full", Zero),

@@ -1,6 +1,7 @@
 //! The commands that are queued for Raft, and their reply channels.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, Message, PeerStatus};
@@ -11,10 +12,13 @@ use crate::replies::mailbox::{self, Mailbox, QueuedReply, ReplyBatch};
 use crate::request::RequestError;
 use crate::storage::snapshot_cleanup::ReceivedDbClaim;
 
+/// The ID of a [`Command::Propose`] whose outcome nobody awaits, so that it is never abandoned.
+pub(crate) const NO_CALLER_ID: u64 = 0;
+
 /// A command for Raft, processed by whichever thread holds the Raft lock.
 pub(crate) enum Command {
     /// Append an encoded `InternalRaftRequest`. The reply goes through `PendingProposals`.
-    Propose { id: u64, data: Bytes },
+    Propose { id: u64, data: Bytes, patience: Option<Duration> },
     /// Like `Propose`, but only if this member is the leader in `term`. `on_commit` is notified as
     /// soon as the entry is committed, however far the applier lags, or receives `NoLeader`.
     ProposeAsLeader { id: u64, term: Term, data: Bytes, on_commit: Option<ReadReplySender> },
@@ -62,13 +66,16 @@ pub(crate) struct ReadReplySender {
     mailbox: Option<Arc<Mailbox>>,
     /// Whether the reply waits until the confirmed index is applied.
     pub(crate) needs_view: bool,
+    /// When an unavailable member turns the read away, if its client can use another member.
+    pub(crate) turn_away_at: Option<Duration>,
 }
 
 impl ReadReplySender {
     /// Creates a channel whose reply goes through the calling thread's mailbox, if it has one.
     pub(crate) fn new() -> (ReadReplySender, PendingRead) {
         let (sender, receiver) = oneshot::channel();
-        (ReadReplySender { sender, mailbox: mailbox::current(), needs_view: true }, receiver)
+        let mailbox = mailbox::current();
+        (ReadReplySender { sender, mailbox, needs_view: true, turn_away_at: None }, receiver)
     }
 
     /// Returns whether the reader has given up.

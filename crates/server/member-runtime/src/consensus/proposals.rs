@@ -1,19 +1,14 @@
-//! Tracks proposals that are waiting for Raft to accept them, or for their commit.
-
-use std::collections::BTreeSet;
+//! Tracks the callers that wait for a leader's proposal to be committed.
 
 use mainstay_raft::{RaftNodeStatus, Role};
 use mainstay_types::{Index, Term};
 
 use crate::consensus::command::{ReadReplySender, reply_all};
-use crate::replies::pending_proposals::PendingProposals;
 use crate::request::RequestError;
 
 /// The callers of proposals that have been passed to the Raft node.
 #[derive(Default)]
 pub(super) struct ProposalWaiters {
-    /// IDs of proposals that still had a caller when the Raft node queued them internally.
-    queued_ids: Vec<u64>,
     commit_waiters: Vec<CommitWaiter>,
 }
 
@@ -25,16 +20,6 @@ struct CommitWaiter {
 }
 
 impl ProposalWaiters {
-    /// Records that the Raft node has queued a proposal whose caller is waiting.
-    pub(super) fn record_queued(&mut self, id: u64) {
-        self.queued_ids.push(id);
-    }
-
-    /// Returns the IDs of the queued proposals that no longer have a caller.
-    pub(super) fn take_abandoned(&mut self, pending_proposals: &PendingProposals) -> BTreeSet<u64> {
-        self.queued_ids.extract_if(.., |id| !pending_proposals.is_pending(*id)).collect()
-    }
-
     /// Arranges a reply for when the entry that this leader has appended at `index` is committed.
     pub(super) fn add_commit_waiter(
         &mut self,

@@ -25,6 +25,8 @@ pub(super) struct PendingReads {
     waiting_since: Option<Duration>,
     /// Reads for which no ReadIndex request has been made yet.
     new_reads: Vec<ReadReplySender>,
+    /// Reads that wait for this member to become available, or to be turned away.
+    held_reads: Vec<ReadReplySender>,
     /// Reads that wait for Raft to confirm the leader, by context.
     unconfirmed_reads: BTreeMap<u64, Vec<ReadReplySender>>,
     /// Confirmed reads that wait for their index to be applied.
@@ -36,8 +38,15 @@ impl PendingReads {
         self.new_reads.push(read);
     }
 
-    /// Returns the context of one ReadIndex request for all new reads, if there are any.
-    pub(super) fn issue_context(&mut self) -> Option<u64> {
+    /// Returns the context of one ReadIndex request for all new reads, if there are any. While the
+    /// member is unavailable, those that may be turned away are held back.
+    pub(super) fn issue_context(&mut self, is_available: bool) -> Option<u64> {
+        if is_available {
+            self.new_reads.append(&mut self.held_reads);
+        } else {
+            let reads = self.new_reads.extract_if(.., |read| read.turn_away_at.is_some());
+            self.held_reads.extend(reads);
+        }
         if self.new_reads.is_empty() {
             return None;
         }
@@ -76,7 +85,19 @@ impl PendingReads {
         reply_all(ready_reads.into_values().flatten(), &Ok(()));
     }
 
+    /// Turns away the reads whose clients have waited long enough for this unavailable member.
+    ///
+    /// Confirmed reads stay. On a slow disk they need two syncs, and the member is unavailable
+    /// during each, so a client with one endpoint would never get a response.
+    pub(super) fn turn_away(&mut self, now: Duration) {
+        let is_due = |read: &mut ReadReplySender| read.turn_away_at.is_some_and(|time| time <= now);
+        let lists = self.unconfirmed_reads.values_mut().chain([&mut self.held_reads]);
+        let due_reads = lists.flat_map(|reads| reads.extract_if(.., is_due));
+        reply_all(due_reads, &Err(RequestError::TurnedAway));
+    }
+
     pub(super) fn fail_all(&mut self, error: &RequestError) {
+        reply_all(self.held_reads.drain(..), &Err(error.clone()));
         let unconfirmed_reads = std::mem::take(&mut self.unconfirmed_reads).into_values();
         let unapplied_reads = std::mem::take(&mut self.unapplied_reads).into_values();
         reply_all(unconfirmed_reads.chain(unapplied_reads).flatten(), &Err(error.clone()));
@@ -106,6 +127,7 @@ impl PendingReads {
             reads.retain(|read| !read.is_closed());
             !reads.is_empty()
         };
+        retain_active(&mut self.held_reads);
         self.unconfirmed_reads.retain(|_, reads| retain_active(reads));
         self.unapplied_reads.retain(|_, reads| retain_active(reads));
     }
@@ -121,7 +143,7 @@ mod tests {
         let mut reads = PendingReads::default();
         let (read, _reply) = ReadReplySender::new();
         reads.add(read);
-        let ctx = reads.issue_context().expect("a read is waiting");
+        let ctx = reads.issue_context(true).expect("a read is waiting");
         reads.confirm(ctx + 1, Index(1));
     }
 }

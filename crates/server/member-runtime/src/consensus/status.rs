@@ -3,8 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use mainstay_raft_node::Unavailability;
 use mainstay_types::{Index, MemberId, Term};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 /// What the holder of the Raft lock last published. The values are updated one by one, so two of
 /// them may be from different turns.
@@ -17,6 +19,7 @@ pub(crate) struct ConsensusStatus {
     is_lone_leader: AtomicBool,
     leader_elected_at_ms: AtomicU64,
     quorum_depends_on_full_disk: Mutex<Option<bool>>,
+    unavailability: watch::Sender<Option<Unavailability>>,
 }
 
 /// The values that are published before Raft's effects are executed. The methods of
@@ -67,6 +70,15 @@ impl ConsensusStatus {
     /// Returns the result of `RaftNode::quorum_depends_on_full_disk` at the last tick.
     pub(crate) fn quorum_depends_on_full_disk(&self) -> Option<bool> {
         *self.quorum_depends_on_full_disk.lock()
+    }
+
+    /// Returns a receiver of the reason why this member is unavailable, if it is.
+    pub(crate) fn unavailability(&self) -> watch::Receiver<Option<Unavailability>> {
+        self.unavailability.subscribe()
+    }
+
+    pub(super) fn set_unavailability(&self, reason: Option<Unavailability>) {
+        self.unavailability.send_replace(reason);
     }
 
     /// Stores the term before the leader, so that a thread that sees a leader also sees its term.

@@ -468,7 +468,9 @@ impl BootContext<'_> {
 
         let to_ticks =
             |duration: Duration| duration.div_duration_f64(options.tick).round().max(1.0) as u64;
-        config.proposal_timeout_ticks = to_ticks(options.request_timeout());
+        // A queued proposal must expire before its caller's timer, which cannot tell whether it was
+        // proposed. The margin allows for late ticks.
+        config.proposal_timeout_ticks = to_ticks(options.request_timeout().mul_f64(0.93));
         // The defaults assume 100 ms ticks, so scale them to the configured tick.
         for default_ticks in [&mut config.read_retry_ticks, &mut config.compaction_pause_ticks] {
             *default_ticks = to_ticks(Duration::from_millis(100 * *default_ticks));
