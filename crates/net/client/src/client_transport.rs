@@ -35,7 +35,7 @@ impl ClientTransport {
 
         let token_cell = TokenCell::default();
         if let Some(credentials) = &options.credentials
-            && let Some(token) = authenticate(channel.clone(), credentials).await?
+            && let Some(token) = authenticate(channel.clone(), credentials, false).await?
         {
             token_cell.set(&token)?;
         }

@@ -6,6 +6,8 @@
 //!
 //! - A call fails over to the next endpoint if no member can have received it. A read also fails
 //!   over if its response is lost.
+//! - A call also fails over if an unavailable member turns it away, which it does only while other
+//!   endpoints are untried.
 //! - A write that may have been applied is never sent again.
 //! - When the cluster rejects a token, the client logs in again (clientv3, `retry_interceptor.go`).
 
@@ -16,8 +18,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt as _, Full};
+use mainstay_grpc::failover;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -87,6 +90,7 @@ pub fn is_transient(status: &Status) -> bool {
     // A status has a source only if the local transport failed. One from a server has none.
     std::error::Error::source(status).is_some()
         || matches!(status.code(), Code::Unavailable | Code::Internal)
+        || status.message() == failover::TURNED_AWAY_MESSAGE
 }
 
 impl ClusterChannel {
@@ -214,8 +218,8 @@ impl ClusterChannel {
         let endpoint_count = u32::try_from(self.0.endpoints.len()).unwrap_or(u32::MAX);
         let remaining_time = deadline.saturating_duration_since(Instant::now());
         let login_timeout = remaining_time / endpoint_count.max(1);
-        let Ok(result) = timeout(login_timeout, authenticate(channel.clone(), credentials)).await
-        else {
+        let login = authenticate(channel.clone(), credentials, endpoint_count > 1);
+        let Ok(result) = timeout(login_timeout, login).await else {
             let message = "the member did not respond to the authentication request";
             return Err(Status::unavailable(message));
         };
@@ -280,7 +284,18 @@ impl ClusterChannel {
         false
     }
 
-    async fn send(&self, connection: &MemberConnection, mut request: Request<Body>) -> CallResult {
+    /// Sends one attempt of a call, after `attempt_count` others.
+    async fn send(
+        &self,
+        connection: &MemberConnection,
+        mut request: Request<Body>,
+        attempt_count: usize,
+    ) -> CallResult {
+        // Once every member has turned the call away, it waits for one of them.
+        let endpoint_count = self.0.endpoints.len();
+        if endpoint_count > 1 && attempt_count < endpoint_count {
+            request.headers_mut().insert(failover::HEADER, HeaderValue::from_static("true"));
+        }
         self.0.token.add_to(request.headers_mut());
         let mut channel = connection.channel.clone();
         poll_fn(|context| channel.poll_ready(context)).await?;
@@ -293,7 +308,7 @@ impl ClusterChannel {
         if is_client_stream(parts.uri.path()) {
             // Later messages of the stream do not exist yet, so the call cannot be repeated.
             let connection = self.ensure_connected().await.map_err(into_call_error)?;
-            let result = self.send(&connection, Request::from_parts(parts, body)).await;
+            let result = self.send(&connection, Request::from_parts(parts, body), 0).await;
             if result.is_err() {
                 self.discard_connection(&connection).await;
             }
@@ -315,7 +330,8 @@ impl ClusterChannel {
         loop {
             let connection = self.ensure_connected().await.map_err(into_call_error)?;
             let body = Body::new(Full::new(message.clone()));
-            let result = self.send(&connection, Request::from_parts(parts.clone(), body)).await;
+            let request = Request::from_parts(parts.clone(), body);
+            let result = self.send(&connection, request, attempt_count).await;
             if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + self.0.timeout) {
                 return result;
             }
@@ -328,9 +344,13 @@ impl ClusterChannel {
                 .ok()
                 .and_then(|response| Status::from_header_map(response.headers()));
             let is_unavailable = status.as_ref().map(Status::code) == Some(Code::Unavailable);
+            let was_turned_away =
+                status.as_ref().map(Status::message) == Some(failover::TURNED_AWAY_MESSAGE);
             let should_fail_over = match &result {
                 Err(error) => is_read_only || was_never_sent(error.as_ref()),
-                Ok(_) => is_read_only && has_untried_endpoints && is_unavailable,
+                Ok(_) => {
+                    was_turned_away || (is_read_only && has_untried_endpoints && is_unavailable)
+                }
             };
 
             if should_fail_over {

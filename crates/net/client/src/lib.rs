@@ -159,7 +159,7 @@ impl Client {
 
     /// Connects to the first cluster member that responds.
     ///
-    /// A call fails over to the next endpoint if no member can have received it. A read also
+    /// A call fails over to the next endpoint if no member can have executed it. A read also
     /// fails over if its response is lost. If the token is rejected, the client logs in again.
     ///
     /// # Errors

@@ -4,8 +4,11 @@ use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use http::{HeaderMap, HeaderValue};
-use tonic::Status;
+use mainstay_grpc::failover;
+use mainstay_proto::etcdserverpb::AuthenticateRequest;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::stubs::etcdserverpb::auth_client::AuthClient;
 
@@ -40,10 +43,12 @@ impl fmt::Debug for ClientCredentials {
 /// Returns `None` if authentication is disabled, or if the user name or password is empty.
 ///
 /// # Errors
-/// Fails if the server rejects the password or does not respond.
+/// Fails if the server rejects the password or does not respond. With `has_other_endpoint`, it also
+/// fails if the member is unavailable.
 pub(crate) async fn authenticate(
     channel: Channel,
     credentials: &ClientCredentials,
+    has_other_endpoint: bool,
 ) -> Result<Option<String>, Status> {
     let (name, password) = match credentials {
         ClientCredentials::Token(token) => return Ok(Some(token.clone())),
@@ -56,7 +61,10 @@ pub(crate) async fn authenticate(
         ClientCredentials::Password { user, password } => (user.clone(), password.clone()),
     };
 
-    let request = mainstay_proto::etcdserverpb::AuthenticateRequest { name, password };
+    let mut request = Request::new(AuthenticateRequest { name, password });
+    if has_other_endpoint {
+        request.metadata_mut().insert(failover::HEADER, MetadataValue::from_static("true"));
+    }
     match AuthClient::new(channel).authenticate(request).await {
         Ok(response) => Ok(Some(response.into_inner().token)),
         Err(status) if status.message() == AUTH_NOT_ENABLED => Ok(None),

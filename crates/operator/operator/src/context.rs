@@ -416,7 +416,8 @@ impl OperatorContext {
         let mut fallback_endpoints = addresses.values().map(|address| client_url(address));
         let mut endpoint = LOCAL_ENDPOINT.to_owned();
         loop {
-            match self.etcd.members(&endpoint).await {
+            let has_other_endpoint = fallback_endpoints.len() > 0;
+            match self.etcd.members_with_failover(&endpoint, has_other_endpoint).await {
                 Ok(members) => return Ok((endpoint, members)),
                 Err(error) => {
                     endpoint =

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mainstay_client::{Client, ClientOptions, ConnectError};
-use mainstay_grpc::errors;
+use mainstay_grpc::{errors, failover};
 use mainstay_proto::etcdserverpb as pb;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 /// Endpoint of this host's member.
 pub(crate) const LOCAL_ENDPOINT: &str = "https://127.0.0.1:2379";
@@ -94,14 +95,37 @@ impl EtcdClientPool {
         Ok(self.member_list(endpoint).await?.members)
     }
 
+    /// Like [`EtcdClientPool::members`], but an unavailable member fails immediately if
+    /// `has_other_endpoint` is set.
+    pub(crate) async fn members_with_failover(
+        &self,
+        endpoint: &str,
+        has_other_endpoint: bool,
+    ) -> Result<Vec<pb::Member>, EtcdError> {
+        let mut metadata = MetadataMap::new();
+        if has_other_endpoint {
+            metadata.insert(failover::HEADER, MetadataValue::from_static("true"));
+        }
+        Ok(self.send_member_list(endpoint, metadata).await?.members)
+    }
+
     /// Sends a linearizable `MemberList` request and returns the whole response.
     pub(crate) async fn member_list(
         &self,
         endpoint: &str,
     ) -> Result<pb::MemberListResponse, EtcdError> {
+        self.send_member_list(endpoint, MetadataMap::new()).await
+    }
+
+    async fn send_member_list(
+        &self,
+        endpoint: &str,
+        metadata: MetadataMap,
+    ) -> Result<pb::MemberListResponse, EtcdError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
-            let request = pb::MemberListRequest { linearizable: true };
+            let mut request = tonic::Request::new(pb::MemberListRequest { linearizable: true });
+            *request.metadata_mut() = metadata;
             let response =
                 client.cluster().member_list(request).await.map_err(EtcdError::Refused)?;
             Ok(response.into_inner())

@@ -147,7 +147,8 @@ impl Roll<'_> {
 
         let mut errors = Vec::new();
         for endpoint in &self.endpoints {
-            match self.etcd.members(endpoint).await {
+            let has_other_endpoint = self.endpoints.last() != Some(endpoint);
+            match self.etcd.members_with_failover(endpoint, has_other_endpoint).await {
                 Ok(members) => return Ok(join_all(members.into_iter().map(probe)).await),
                 Err(error) => errors.push(format!("{endpoint}: {error}")),
             }

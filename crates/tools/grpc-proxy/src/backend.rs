@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, Response, Uri};
+use http::{HeaderMap, HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http2::{self, SendRequest};
@@ -20,7 +20,7 @@ use mainstay_connections::{
     AdmissionControl, ConnectionAdmission, MessageReservation, STREAM_WINDOW_BYTES,
 };
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, MessageEncoding, Status};
+use mainstay_grpc::{Code, MessageEncoding, Status, failover};
 use mainstay_limits::memory::MemoryBudget;
 use mainstay_proto::Message;
 use mainstay_types::limits::RESET_CALLS_MAX;
@@ -243,13 +243,53 @@ impl BackendCluster {
         Err(Status::new(Code::Unavailable, message))
     }
 
-    /// Sends a call to the first member that accepts it. The call is never sent to two members.
+    /// Sends a call to the next member that is available. If all turn it away, it waits for one of
+    /// them. At most one member executes it.
     pub(crate) async fn send(
+        &self,
+        path: &str,
+        mut headers: HeaderMap,
+        body: ProxyBody,
+    ) -> Result<Response<Incoming>, Status> {
+        let member_count = self.members.borrow().len();
+        if member_count == 1 {
+            return Ok(self.send_to_next_member(path, headers, body).await?.1);
+        }
+
+        // A stream of requests cannot be repeated here. Its owner reopens it when it is closed.
+        let ProxyBody::Request { head, rest } = &body else {
+            headers.insert(failover::HEADER, HeaderValue::from_static("true"));
+            return Ok(self.send_to_next_member(path, headers, body).await?.1);
+        };
+        for _ in 0..member_count {
+            let mut headers = headers.clone();
+            headers.insert(failover::HEADER, HeaderValue::from_static("true"));
+            let body = ProxyBody::Request { head: head.clone(), rest: rest.clone() };
+            let (member, response) = self.send_to_next_member(path, headers, body).await?;
+
+            let message = response.headers().get("grpc-message");
+            if message.is_none_or(|message| message != failover::TURNED_AWAY_MESSAGE) {
+                return Ok(response);
+            }
+            self.continue_after(&member);
+        }
+        Ok(self.send_to_next_member(path, headers, body).await?.1)
+    }
+
+    /// Makes the member that follows `member` the next one. Other calls have moved the rotation on,
+    /// so it could otherwise select the same member again.
+    fn continue_after(&self, member: &Rc<BackendMember>) {
+        let index = self.members.borrow().iter().position(|other| Rc::ptr_eq(other, member));
+        self.next_index.set(index.map_or(0, |index| index + 1));
+    }
+
+    /// Sends a call to the next connected member, and returns that member and its response.
+    async fn send_to_next_member(
         &self,
         path: &str,
         headers: HeaderMap,
         body: ProxyBody,
-    ) -> Result<Response<Incoming>, Status> {
+    ) -> Result<(Rc<BackendMember>, Response<Incoming>), Status> {
         let has_small_body = matches!(
             &body,
             ProxyBody::Request { head, rest } if head.len() + rest.len() <= CANCELED_KV_BYTES_MAX
@@ -267,7 +307,7 @@ impl BackendCluster {
             let response_future = Box::pin(sender.try_send_request(request));
             let call = PendingCall { response: Some(response_future), is_small_kv_call };
             match call.await {
-                Ok(response) => return Ok(response),
+                Ok(response) => return Ok((member, response)),
                 Err(mut error) => match error.take_message() {
                     // The request was never sent, so it is safe to try another member.
                     Some(unsent_request) => request = unsent_request,
