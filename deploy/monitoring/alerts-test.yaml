@@ -54,6 +54,15 @@ tests:
     exp_samples: [{labels: '{instance="bad"}', value: 1}]
 - interval: 1m
   input_series:
+  - {series: 'mainstay_unavailable{instance="bad",reason="disk"}', values: 1x90}
+  - {series: 'mainstay_unavailable{instance="bad",reason="no_leader"}', values: 0x90}
+  - {series: 'mainstay_unavailable{instance="good",reason="no_leader"}', values: 0x57 1 0x30}
+  promql_expr_test:
+  - expr: count by (instance) (ALERTS{alertname="EtcdMemberUnavailable", alertstate="firing"})
+    eval_time: 1h
+    exp_samples: [{labels: '{instance="bad"}', value: 1}]
+- interval: 1m
+  input_series:
   - {series: 'mainstay_stuck_threads{instance="bad"}', values: 1x90}
   - {series: 'mainstay_stuck_threads{instance="good"}', values: 0x90}
   promql_expr_test:

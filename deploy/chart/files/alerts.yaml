@@ -38,6 +38,14 @@ groups:
     annotations:
       summary: '{{ $labels.instance }} has found damaged pages in its database.'
       description: Run etcdctl doctor and see the finding "damage".
+  # The average also catches a disk that completes a write now and then.
+  - alert: EtcdMemberUnavailable
+    expr: sum without (reason) (avg_over_time(mainstay_unavailable[5m])) > 0.25
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} cannot serve writes, and sends clients to other members.'
+      description: Run etcdctl doctor and see the finding "unavailable".
   - alert: EtcdThreadStuck
     expr: mainstay_stuck_threads > 0
     for: 1m

@@ -3,6 +3,7 @@
 mod rules;
 #[cfg(test)]
 mod tests;
+mod unavailable;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

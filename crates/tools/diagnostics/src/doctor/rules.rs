@@ -10,6 +10,7 @@ use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::format_bytes;
 
 use super::Severity::{Critical, Warning};
+use super::unavailable::check_unavailable_member;
 use super::{ClusterFacts, Finding, RuleInput, Severity};
 use crate::InspectedMember;
 use crate::clients::{count_empty_leases, describe_top_lease_granter};
@@ -31,6 +32,7 @@ pub(super) const RULES: &[(&str, RuleInput, Rule)] = &[
     ("damage", RuleInput::Mainstay, check_damaged_pages),
     ("undecodable", RuleInput::Values, check_undecodable_values),
     ("member-down", RuleInput::Members, check_member_down),
+    ("unavailable", RuleInput::Status, check_unavailable_member),
     ("member-behind", RuleInput::Status, check_member_lag),
     ("archive", RuleInput::Archive, check_archive),
     ("disk-space", RuleInput::Mainstay, check_disk_space),
@@ -62,7 +64,7 @@ const LOAD_WINDOW_MILLIS: i64 = 300_000;
 const SECONDS_PER_DAY: f64 = 86_400.0;
 
 /// Builds the result of a rule that has fired. `ClusterFacts::diagnose` fills in the rule name.
-fn report_finding(
+pub(super) fn report_finding(
     severity: Severity,
     problem: String,
     cause: impl Into<String>,
@@ -86,7 +88,7 @@ impl ClusterFacts {
         self.cluster.db().and_then(|db| db.quota).unwrap_or(DEFAULT_QUOTA_BYTES)
     }
 
-    fn find_member(
+    pub(super) fn find_member(
         &self,
         predicate: impl Fn(&InspectedMember) -> bool,
     ) -> Option<&InspectedMember> {
@@ -330,18 +332,6 @@ fn check_member_down(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_member_lag(facts: &ClusterFacts) -> Option<Finding> {
-    if let Some(member) = facts
-        .find_member(|member| member.status.as_ref().is_some_and(|status| status.leader == 0))
-        .filter(|_| facts.find_member(InspectedMember::is_leader).is_some())
-    {
-        return report_finding(
-            Warning,
-            format!("{} has no leader.", member.name),
-            "It cannot reach the other members.",
-            "etcdctl events",
-        );
-    }
-
     // Upstream rejects proposals once the applied index is this far behind the commit index.
     let member =
         facts.find_member(|member| facts.cluster.applied_index_lag(member) > Some(5000))?;

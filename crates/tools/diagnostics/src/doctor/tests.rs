@@ -135,7 +135,21 @@ const FAULTS: &[FaultCase] = &[
         set_last_member_metrics(facts, "mainstay_archive_oldest_base_timestamp_seconds 1.7e9")
     }),
     ("member-down", "m3", |facts| last_member(facts).status = None),
-    ("member-behind", "m3 has no leader", |facts| last_member_status(facts).leader = 0),
+    ("unavailable", "m3 has no leader", |facts| last_member_status(facts).leader = 0),
+    ("unavailable", "Its disk", |facts| {
+        set_last_member_metrics(facts, "mainstay_unavailable{reason=\"disk\"} 1")
+    }),
+    ("unavailable", "stopped applying", |facts| {
+        set_last_member_metrics(facts, "mainstay_unavailable{reason=\"applier\"} 1")
+    }),
+    ("unavailable", "move-leader 2", |facts| {
+        last_member_status(facts).leader = 0;
+        let link = |id| format!("etcd_network_active_peers{{Remote=\"{id}\"}} 1\n");
+        let links = [link(2), link(1) + &link(3), link(2)];
+        for (member, text) in facts.cluster.members.iter_mut().zip(links) {
+            member.metrics = ScrapedMetrics::parse(&text);
+        }
+    }),
     ("member-behind", "m1 is 6,000 entries", |facts| {
         last_member_status(facts).raft_applied_index = 6000
     }),
