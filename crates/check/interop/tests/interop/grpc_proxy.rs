@@ -23,9 +23,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 /// A running `etcd grpc-proxy` and the address that it listens on.
-struct ProxyProcess {
+pub(crate) struct ProxyProcess {
     process: EtcdProcess,
-    address: String,
+    pub(crate) address: String,
 }
 
 impl ProxyProcess {
@@ -50,7 +50,7 @@ fn start_proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> Proxy
     ProxyProcess { process, address }
 }
 
-fn start_mainstay_proxy(endpoints: &str, flags: &[&str]) -> ProxyProcess {
+pub(crate) fn start_mainstay_proxy(endpoints: &str, flags: &[&str]) -> ProxyProcess {
     start_proxy(&mainstay_binary("etcd"), endpoints, free_ports().client, flags)
 }
 

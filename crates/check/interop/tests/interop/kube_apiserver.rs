@@ -8,7 +8,7 @@ use mainstay_interop::{
     EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports, mainstay_binary,
 };
 use mainstay_testing::http::TestHttpClient;
-use mainstay_testing::{TIMEOUT, require_env_path, until};
+use mainstay_testing::{EtcdProcess, TIMEOUT, require_env_path, until};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
@@ -17,6 +17,7 @@ use crate::long_timeouts;
 /// A running kube-apiserver, which is killed on drop.
 pub(crate) struct KubeApiserver {
     process: Child,
+    port: u16,
     client: TestHttpClient,
 }
 
@@ -65,10 +66,36 @@ pub(crate) fn start(
         Ok(Box::new(StreamOwned::new(session.expect("a valid configuration"), stream)))
     });
 
-    KubeApiserver { process: command.spawn().expect("kube-apiserver runs"), client }
+    KubeApiserver { process: command.spawn().expect("kube-apiserver runs"), port, client }
 }
 
 impl KubeApiserver {
+    /// Starts a kube-controller-manager that elects itself with the lease `lease_name`, and exits if
+    /// it cannot renew it. `directory` must be that of this server.
+    pub(crate) fn start_controller_manager(
+        &self,
+        directory: &TestDirectory,
+        lease_name: &str,
+    ) -> EtcdProcess {
+        let server_url = format!("https://localhost:{}", self.port);
+        let cluster = json!({"server": server_url, "certificate-authority": "certificate"});
+        let kubeconfig = json!({
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "admin", "user": {"token": "secret"}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+            "current-context": "test",
+        });
+        let kubeconfig_path = directory.path().join(format!("{lease_name}.kubeconfig"));
+        std::fs::write(&kubeconfig_path, kubeconfig.to_string()).expect("write the file");
+
+        let kubernetes_dir = require_env_path("MAINSTAY_KUBERNETES", ".ci/kubernetes");
+        let mut command = Command::new(kubernetes_dir.join("../conda/bin/kube-controller-manager"));
+        command.arg("--kubeconfig").arg(kubeconfig_path);
+        command.args(["--secure-port=0", "--controllers=ttl"]);
+        command.args(["--leader-elect-resource-name", lease_name]);
+        EtcdProcess::spawn(command)
+    }
+
     /// Sends a request as an administrator, and returns the response body on success.
     pub(crate) fn request(&self, method: &str, path: &str, body: &Value) -> Option<Vec<u8>> {
         let headers = [("Authorization", "Bearer secret"), ("Content-Type", "application/json")];

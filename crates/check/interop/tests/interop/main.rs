@@ -28,6 +28,7 @@ mod etcdctl_members;
 mod etcdutl;
 mod failpoints;
 mod fault;
+mod faulty_member;
 mod gateway;
 mod go_clients;
 mod go_runtime;

@@ -4,14 +4,18 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mainstay_interop::EtcdKind;
 use mainstay_interop::cluster::{ClusterSpec, ProcessCluster};
+use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::http2::MAGIC;
+
+use super::rolling::build_previous_release;
 
 /// Maximum growth of a member's memory in kilobytes: three times the largest message sent here.
 /// The message is buffered both in chunks and reassembled, and the allocator may not return that
@@ -90,7 +94,6 @@ fn post_raft_message(cluster: &ProcessCluster, sender: PeerIdentity, body: &[u8]
 }
 
 fn query_cluster_id(cluster: &ProcessCluster) -> u64 {
-    use mainstay_proto::etcdserverpb as pb;
     let result = cluster.query(0, |client| async move {
         let status = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
         Ok(status.header.map_or(0, |header| header.cluster_id))
@@ -347,4 +350,60 @@ fn malformed_peer_responses_are_logged_and_do_not_disrupt_member() {
 
     let report = cluster.verify_load(&load).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{report:#?}");
+}
+
+/// Posts a put to member 0 as a proposal of member 1, with the fields of a bound one if `term` is
+/// set (raft.md 9.5).
+fn post_proposal(cluster: &ProcessCluster, key: &'static str, term: Option<u64>) {
+    let put = Some(pb::PutRequest { key: key.into(), ..Default::default() });
+    let request = pb::InternalRaftRequest { id: 1, put, ..Default::default() }.encode_to_vec();
+    let sender = PeerIdentity::new(cluster.nodes[1].id, query_cluster_id(cluster));
+
+    let mut body = encode_raft_message(&[(1, 2), (2, cluster.nodes[0].id), (3, sender.member_id)]);
+    if let Some(term) = term {
+        body.extend(encode_raft_message(&[(4, term), (8, u64::MAX)]));
+    }
+    // Field 7 is an entry, whose field 4 is its data. Both lengths fit into one byte.
+    body.extend([7 << 3 | 2, request.len() as u8 + 2, 4 << 3 | 2, request.len() as u8]);
+    body.extend(request);
+    post_raft_message(cluster, sender, &body);
+}
+
+/// A follower binds a proposal to the term of a leader that has announced the check. If the leader
+/// is restarted from another binary meanwhile, that one must drop the proposal too, and survive.
+fn check_former_leader_drops_bound_proposal(kind: EtcdKind, binary: Option<PathBuf>) {
+    let mut cluster = ClusterSpec::unmixed("bound", EtcdKind::Mainstay, 3).start();
+    cluster.wait_for_cluster_version();
+    cluster.move_leader(0);
+    let term = cluster.status(0).expect("the member responds").term;
+
+    cluster.stop(0);
+    cluster.nodes[0].kind = kind;
+    cluster.nodes[0].binary = binary;
+    cluster.restart(0);
+    cluster.move_leader(2);
+
+    post_proposal(&cluster, "bound", Some(term));
+    post_proposal(&cluster, "unbound", None);
+    let count_keys = |cluster: &ProcessCluster, key: &'static str| {
+        let request = pb::RangeRequest { key: key.into(), ..Default::default() };
+        let response = cluster.query(0, |client| async move { client.kv().range(request).await });
+        response.expect("the member responds").into_inner().count
+    };
+    cluster.eventually("the later proposal is applied", |cluster| {
+        (count_keys(cluster, "unbound") == 1).then_some(())
+    });
+    assert_eq!(count_keys(&cluster, "bound"), 0);
+}
+
+#[test]
+#[ignore = "needs upstream etcd"]
+fn upstream_member_drops_proposal_that_is_bound_to_its_former_term() {
+    check_former_leader_drops_bound_proposal(EtcdKind::Upstream, None);
+}
+
+#[test]
+#[ignore = "soak: builds an earlier commit"]
+fn soak_previous_release_drops_proposal_that_is_bound_to_its_former_term() {
+    check_former_leader_drops_bound_proposal(EtcdKind::Mainstay, Some(build_previous_release()));
 }

@@ -9,8 +9,8 @@ use mainstay_testing::{gate_or_soak, until};
 
 /// The commit or tag from which a rolling upgrade must work. Updated with each release.
 ///
-/// This is 0.1.0, which has no tag.
-const PREVIOUS_RELEASE: &str = "0979cf32";
+/// This is 0.2.0, which has no tag.
+const PREVIOUS_RELEASE: &str = "b4e2504b";
 
 fn check_rolling_replacement(version: UpstreamVersion) {
     let write_count = gate_or_soak(100, 150);
@@ -78,7 +78,7 @@ fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
 }
 
 /// Builds `etcd` from the history of this repository, in a directory that later runs reuse.
-fn build_previous_release() -> PathBuf {
+pub(super) fn build_previous_release() -> PathBuf {
     let source_dir =
         Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("mainstay-{PREVIOUS_RELEASE}"));
     let script = r#"mkdir -p "$1"; git archive "$0" | tar -xC "$1"; cd "$1"
