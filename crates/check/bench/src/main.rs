@@ -111,8 +111,9 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<Figures> {
             return failover::run_benchmark(&config, usize::from(*times), fault).await;
         }
         BenchCommand::Faults { servers, only } => {
-            let config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
-            faults::run_benchmark(&config, only.as_deref()).await?;
+            let mut config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
+            config.duration = servers.size.seconds.unwrap_or(faults::DEFAULT_FAULT_TIME);
+            return faults::run_benchmark(&config, only.as_deref()).await;
         }
         BenchCommand::Learner(servers) => {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 262_144, value_bytes: 4_096 };

@@ -92,7 +92,8 @@ pub(crate) enum BenchCommand {
         #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
         fault: Vec<String>,
     },
-    /// Inject disk, process and network faults, and fail if Mainstay copes worse. Requires root.
+    /// Inject disk, process and network faults, and fail if Go's client notices more of them with
+    /// Mainstay. Requires root and Go.
     Faults {
         #[command(flatten)]
         servers: ServerArgs,

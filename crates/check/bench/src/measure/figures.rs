@@ -23,6 +23,14 @@ pub(crate) enum Measure {
     DiskOperations,
     DiskOperationsPerThousand,
     DiskBytes,
+    FailedWithAllEndpoints,
+    WatchSilence,
+    FailedThroughHealthy,
+    SlowestThroughHealthy,
+    LateWrites,
+    FailedThroughFaulty,
+    LostLeases,
+    Elections,
 }
 
 /// How the runs of a [`Measure`] are summarized.
@@ -64,6 +72,16 @@ impl Measure {
                 spec("Disk operations per 1,000", "", Summary::Median)
             }
             Measure::DiskBytes => spec("Read and written", "MB", Summary::Median),
+            Measure::FailedWithAllEndpoints => spec("All endpoints: failed", "", Summary::Maximum),
+            Measure::WatchSilence => spec("All endpoints: watch silence", "s", Summary::Maximum),
+            Measure::FailedThroughHealthy => spec("Healthy members: failed", "", Summary::Maximum),
+            Measure::SlowestThroughHealthy => {
+                spec("Healthy members: slowest", "s", Summary::Maximum)
+            }
+            Measure::LateWrites => spec("Healthy members: late writes", "", Summary::Maximum),
+            Measure::FailedThroughFaulty => spec("Faulty members: failed", "", Summary::Maximum),
+            Measure::LostLeases => spec("Lost leases", "", Summary::Maximum),
+            Measure::Elections => spec("Elections", "", Summary::Maximum),
         }
     }
 

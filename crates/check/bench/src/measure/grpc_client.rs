@@ -41,8 +41,8 @@ pub(crate) struct Connection {
     sender: SendRequest<Bytes>,
     scheme: &'static str,
     authority: Arc<str>,
-    /// The name and value of an extra header that is sent with every call.
-    metadata: Option<(&'static str, Arc<str>)>,
+    /// The auth token that is sent with every call.
+    token: Option<Arc<str>>,
 }
 
 impl Connection {
@@ -72,18 +72,12 @@ impl Connection {
             }
         };
 
-        Ok(Connection { sender, scheme, authority, metadata: None })
+        Ok(Connection { sender, scheme, authority, token: None })
     }
 
     /// Returns a handle to this connection that sends an auth token with every call.
     pub(crate) fn with_token(&self, token: &str) -> Connection {
-        Connection { metadata: Some(("token", token.into())), ..self.clone() }
-    }
-
-    /// Returns a handle to this connection whose streams fail when the member has no leader.
-    /// kube-apiserver opens its watches this way.
-    pub(crate) fn requiring_leader(&self) -> Connection {
-        Connection { metadata: Some(("hasleader", "true".into())), ..self.clone() }
+        Connection { token: Some(token.into()), ..self.clone() }
     }
 
     /// Makes a unary call and decodes the response.
@@ -127,8 +121,8 @@ impl Connection {
             .uri(format!("{}://{}{path}", self.scheme, self.authority))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
-        if let Some((name, value)) = &self.metadata {
-            request = request.header(*name, &**value);
+        if let Some(token) = &self.token {
+            request = request.header("token", &**token);
         }
         let request = request.body(()).map_err(|error| GrpcError::Malformed(error.to_string()))?;
 

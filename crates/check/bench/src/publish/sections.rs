@@ -42,7 +42,7 @@ const SMOKE_SIZE: &str = "--rounds 1 --seconds 0.3 --warm-up 0.1 --keys 1000";
 /// The sections in the order in which they are measured, with the most important ones first.
 ///
 /// Read workloads precede writes, because deleting the previous run's data can stall the disk.
-pub(super) const SECTIONS: [Section; 8] = [
+pub(super) const SECTIONS: [Section; 9] = [
     Section {
         name: "one-member",
         scenario: "compare --tls --rows range@64,put@500/s,put@64,kube@1000/s",
@@ -152,6 +152,30 @@ pub(super) const SECTIONS: [Section; 8] = [
             row: "leader killed (SIGKILL)",
             measure: Measure::Outage,
         }],
+    },
+    Section {
+        name: "faults",
+        scenario: "faults",
+        size: "--seconds 14",
+        smoke_size: "--seconds 2 --only hung-follower,paused-leader",
+        charts: &[],
+        headlines: &[
+            Headline {
+                label: "Failed requests while a follower's disk hangs, all endpoints",
+                row: "hung-follower",
+                measure: Measure::FailedWithAllEndpoints,
+            },
+            Headline {
+                label: "Longest silence of a watch during that fault",
+                row: "hung-follower",
+                measure: Measure::WatchSilence,
+            },
+            Headline {
+                label: "Failed requests through the followers when the leader freezes",
+                row: "paused-leader",
+                measure: Measure::FailedThroughHealthy,
+            },
+        ],
     },
     Section {
         name: "hostile",

@@ -1,41 +1,44 @@
-//! Benchmarks fault tolerance by injecting the same fault into both clusters concurrently, under
-//! identical client load.
+//! Measures what the users of Go's client notice of a fault, which is injected into both clusters
+//! concurrently. One client has all endpoints, and each member has a client that knows only it.
 //!
 //! The command fails if Mainstay does worse than the reference by more than the randomness of one
 //! election can explain.
 
-mod clients;
 mod disk;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
-use mainstay_testing::SimulatedHosts;
+use anyhow::{Context as _, bail, ensure};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::{GoClientReport, GoLoad, SimulatedHosts};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
+use crate::measure::figures::{Figures, Measure};
+use crate::measure::grpc_client::Connection;
 use crate::measure::report::print_line;
 use crate::measure::servers::binary_version;
 use crate::measure::stats::Side;
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
-use clients::{FaultClients, FaultImpact, PUT_INTERVAL};
 use disk::LoopDisk;
 
-/// How long a fault lasts. This is shorter than the members' request timeout, so a request that
-/// the fault blocks can still succeed afterwards.
-const FAULT_TIME: Duration = Duration::from_secs(6);
-/// How long the impact is still measured after a fault is healed. Exceeds the lease TTL.
-const RECOVERY_TIME: Duration = Duration::from_secs(8);
+/// How long a fault lasts by default. This exceeds [`REQUEST_DEADLINE`] and the TTL of the leases.
+pub(crate) const DEFAULT_FAULT_TIME: Duration = Duration::from_secs(14);
+/// The clients' deadline. It exceeds the members' request timeout, so that their errors show.
+const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
+/// How long the load continues after a fault is healed.
+const RECOVERY_TIME: Duration = Duration::from_secs(4);
 /// Delay between the two faults of a combined case.
 const SECOND_FAULT_DELAY: Duration = Duration::from_secs(2);
 /// A slow disk blocks all writes for this long, and is then thawed briefly.
 const SLOW_DISK_FREEZE_TIME: Duration = Duration::from_secs(2);
 /// How long a slow disk accepts writes before it is frozen again.
 const SLOW_DISK_THAW_TIME: Duration = Duration::from_millis(30);
-/// Tolerance for random variation in the duration of an election and the timing of a fault.
-const ELECTION_JITTER: Duration = Duration::from_millis(1_500);
+/// The requests that one client sends in the time by which an election or a fault may vary.
+const FAILURE_TOLERANCE: u64 = 20;
 
 // Faults identify members by their role before the fault, as an offset from the leader's index.
 const LEADER: usize = 0;
@@ -57,33 +60,93 @@ enum ClusterFault {
 
 use ClusterFault::{FullDisks, HungDisks, OneWayLoss, Partition, Paused, SlowDisks};
 
-const FAULT_CASES: &[(&str, &[ClusterFault])] = &[
-    ("slow-leader", &[SlowDisks(&[LEADER])]),
-    ("slow-follower", &[SlowDisks(&[FOLLOWER])]),
-    ("slow-all", &[SlowDisks(ALL_ROLES)]),
-    ("hung-leader", &[HungDisks(&[LEADER])]),
-    ("hung-follower", &[HungDisks(&[FOLLOWER])]),
-    ("hung-all", &[HungDisks(ALL_ROLES)]),
-    ("full-leader", &[FullDisks(&[LEADER])]),
-    ("full-follower", &[FullDisks(&[FOLLOWER])]),
-    ("full-all", &[FullDisks(ALL_ROLES)]),
-    ("paused-leader", &[Paused(LEADER)]),
-    ("paused-follower", &[Paused(FOLLOWER)]),
-    ("isolated-leader", &[Partition(LEADER, &[FOLLOWER, OTHER_FOLLOWER])]),
-    ("cut-leader-follower", &[Partition(LEADER, &[FOLLOWER])]),
-    ("one-way-to-leader", &[OneWayLoss(FOLLOWER, LEADER), OneWayLoss(OTHER_FOLLOWER, LEADER)]),
-    ("one-way-from-leader", &[OneWayLoss(LEADER, FOLLOWER)]),
-    ("cut+hung-leader", &[Partition(LEADER, &[FOLLOWER]), HungDisks(&[LEADER])]),
-    ("cut+full-follower", &[Partition(FOLLOWER, &[OTHER_FOLLOWER]), FullDisks(&[FOLLOWER])]),
-    ("slow-follower+paused-leader", &[SlowDisks(&[FOLLOWER]), Paused(LEADER)]),
+/// A name, its faults, and the members that count as faulty.
+type FaultCase = (&'static str, &'static [ClusterFault], &'static [usize]);
+
+const FAULT_CASES: &[FaultCase] = &[
+    ("slow-leader", &[SlowDisks(&[LEADER])], &[LEADER]),
+    ("slow-follower", &[SlowDisks(&[FOLLOWER])], &[FOLLOWER]),
+    ("slow-all", &[SlowDisks(ALL_ROLES)], ALL_ROLES),
+    ("hung-leader", &[HungDisks(&[LEADER])], &[LEADER]),
+    ("hung-follower", &[HungDisks(&[FOLLOWER])], &[FOLLOWER]),
+    ("hung-all", &[HungDisks(ALL_ROLES)], ALL_ROLES),
+    ("full-leader", &[FullDisks(&[LEADER])], &[LEADER]),
+    ("full-follower", &[FullDisks(&[FOLLOWER])], &[FOLLOWER]),
+    ("full-all", &[FullDisks(ALL_ROLES)], ALL_ROLES),
+    ("paused-leader", &[Paused(LEADER)], &[LEADER]),
+    ("paused-follower", &[Paused(FOLLOWER)], &[FOLLOWER]),
+    ("isolated-leader", &[Partition(LEADER, &[FOLLOWER, OTHER_FOLLOWER])], &[LEADER]),
+    ("cut-leader-follower", &[Partition(LEADER, &[FOLLOWER])], &[FOLLOWER]),
+    (
+        "one-way-to-leader",
+        &[OneWayLoss(FOLLOWER, LEADER), OneWayLoss(OTHER_FOLLOWER, LEADER)],
+        &[LEADER],
+    ),
+    ("one-way-from-leader", &[OneWayLoss(LEADER, FOLLOWER)], &[FOLLOWER]),
+    (
+        "cut+hung-leader",
+        &[Partition(LEADER, &[FOLLOWER]), HungDisks(&[LEADER])],
+        &[LEADER, FOLLOWER],
+    ),
+    (
+        "cut+full-follower",
+        &[Partition(FOLLOWER, &[OTHER_FOLLOWER]), FullDisks(&[FOLLOWER])],
+        &[FOLLOWER],
+    ),
+    ("slow-follower+paused-leader", &[SlowDisks(&[FOLLOWER]), Paused(LEADER)], &[LEADER, FOLLOWER]),
 ];
+
+/// What the clients of one cluster have noticed.
+#[derive(Default)]
+struct FaultImpact {
+    all_endpoints: GoClientReport,
+    /// The clients that know only one healthy member.
+    healthy: Vec<GoClientReport>,
+    /// The clients that know only one faulty member.
+    faulty: Vec<GoClientReport>,
+    /// The increase in the Raft term.
+    elections: u64,
+}
+
+impl FaultImpact {
+    /// Returns the failures with all endpoints, through healthy members, and through faulty ones.
+    fn failures(&self) -> [u64; 3] {
+        let sum = |reports: &[GoClientReport]| reports.iter().map(GoClientReport::failures).sum();
+        [self.all_endpoints.failures(), sum(&self.healthy), sum(&self.faulty)]
+    }
+
+    /// Returns the clients that have a healthy member to talk to.
+    fn served_clients(&self) -> impl Iterator<Item = &GoClientReport> {
+        self.healthy.iter().chain([&self.all_endpoints])
+    }
+
+    fn lost_leases(&self) -> u64 {
+        self.served_clients().map(|report| report.lost_leases).sum()
+    }
+
+    fn to_figures(&self) -> [(Measure, f64); 8] {
+        let [all_failures, healthy_failures, faulty_failures] = self.failures();
+        let healthy = || self.healthy.iter();
+        let slowest_secs = healthy().map(|report| report.slowest_success_secs).fold(0.0, f64::max);
+        [
+            (Measure::FailedWithAllEndpoints, all_failures as f64),
+            (Measure::WatchSilence, self.all_endpoints.longest_watch_silence_secs),
+            (Measure::FailedThroughHealthy, healthy_failures as f64),
+            (Measure::SlowestThroughHealthy, slowest_secs),
+            (Measure::LateWrites, healthy().map(|report| report.late_writes).sum::<u64>() as f64),
+            (Measure::FailedThroughFaulty, faulty_failures as f64),
+            (Measure::LostLeases, self.lost_leases() as f64),
+            (Measure::Elections, self.elections as f64),
+        ]
+    }
+}
 
 /// Runs all fault cases, or the comma-separated `selection`, and prints the table.
 pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
     selection: Option<&str>,
-) -> anyhow::Result<()> {
-    let all_names: Vec<&str> = FAULT_CASES.iter().map(|(name, _)| *name).collect();
+) -> anyhow::Result<Figures> {
+    let all_names: Vec<&str> = FAULT_CASES.iter().map(|(name, ..)| *name).collect();
     let selected_names: Vec<&str> = match selection {
         Some(selection) => selection.split(',').collect(),
         None => all_names.clone(),
@@ -92,75 +155,55 @@ pub(crate) async fn run_benchmark(
         bail!("unknown fault {unknown_name}; --only accepts {}", all_names.join(", "));
     }
 
+    GoLoad::build()?;
     print_line(&format!(
-        "ours: {}; theirs: {}",
+        "# ours: {}; theirs: {}",
         binary_version(&config.mainstay_binary)?,
         binary_version(&config.reference_binary)?
     ));
-    print_line(&format!("Each fault lasts {FAULT_TIME:?}. Each pair is ours / theirs.\n"));
-    print_line(
-        "| fault | without writes, s | failed requests | elections | expired leases | ended \
-         watches | |",
-    );
-    print_line("| --- | --- | --- | --- | --- | --- | --- |");
 
+    let mut figures = Figures::default();
     let mut regressions = Vec::new();
-    for (name, faults) in FAULT_CASES.iter().filter(|(name, _)| selected_names.contains(name)) {
+    for case @ (name, ..) in FAULT_CASES.iter().filter(|(name, ..)| selected_names.contains(name)) {
+        print_line(&format!("# {name}, for {:?}", config.duration));
         let (mainstay_result, reference_result) = tokio::join!(
-            measure_impact(config, Side::Mainstay, faults),
-            measure_impact(config, Side::Reference, faults)
+            measure_impact(config, Side::Mainstay, case),
+            measure_impact(config, Side::Reference, case)
         );
         let mainstay = mainstay_result.context(*name)?;
         let reference = reference_result.context(*name)?;
-        let is_regression = is_regression(&mainstay, &reference);
-        if is_regression {
+
+        figures.add_run(name, Side::Mainstay, &mainstay.to_figures());
+        figures.add_run(name, Side::Reference, &reference.to_figures());
+        if is_regression(&mainstay, &reference) {
             regressions.push(*name);
         }
-
-        let format_both_sides = |metric: fn(&FaultImpact) -> u64| {
-            format!("{} / {}", metric(&mainstay), metric(&reference))
-        };
-        print_line(&format!(
-            "| {name} | {:.1} / {:.1} | {} | {} | {} | {} | {} |",
-            mainstay.longest_write_outage.as_secs_f64(),
-            reference.longest_write_outage.as_secs_f64(),
-            format_both_sides(|impact| impact.failed_puts),
-            format_both_sides(|impact| impact.elections),
-            format_both_sides(|impact| impact.expired_leases),
-            format_both_sides(|impact| impact.closed_watches),
-            if is_regression { "**worse**" } else { "" },
-        ));
     }
 
-    if !regressions.is_empty() {
-        bail!("worse than the reference: {}", regressions.join(", "));
-    }
-    Ok(())
+    print_line(&format!("\nEach pair is ours / theirs.\n\n{}", figures.to_markdown()));
+    ensure!(regressions.is_empty(), "worse than the reference: {}", regressions.join(", "));
+    Ok(figures)
 }
 
 /// Returns whether a fault affected Mainstay more than the reference, beyond random variation.
 fn is_regression(mainstay: &FaultImpact, reference: &FaultImpact) -> bool {
-    let puts_during_jitter =
-        MEMBER_COUNT as u64 * ELECTION_JITTER.div_duration_f64(PUT_INTERVAL) as u64;
-    // If the fault forces an election, allow more variation: a split or premature vote can make a
-    // second election necessary.
-    let (outage_tolerance, failure_tolerance) = match reference.elections {
-        0 => (ELECTION_JITTER / 3, puts_during_jitter / 3),
-        _ => (ELECTION_JITTER, puts_during_jitter),
+    let mut failures = mainstay.failures().into_iter().zip(reference.failures());
+    let count_closed_watches = |impact: &FaultImpact| -> u64 {
+        impact.healthy.iter().map(|report| report.closed_watches).sum()
     };
 
-    mainstay.longest_write_outage > reference.longest_write_outage + outage_tolerance
-        || mainstay.failed_puts > reference.failed_puts + failure_tolerance
-        || mainstay.elections > 2 * reference.elections
-        || mainstay.expired_leases > reference.expired_leases
-        || mainstay.closed_watches > reference.closed_watches
+    failures.any(|(ours, theirs)| ours > theirs + FAILURE_TOLERANCE)
+        // A split vote can make a second election necessary. A slow leader hands over on purpose.
+        || mainstay.elections > 2 * reference.elections.max(1)
+        || mainstay.lost_leases() > reference.lost_leases()
+        || count_closed_watches(mainstay) > count_closed_watches(reference)
 }
 
-/// Starts a new cluster, injects `faults`, and returns their impact on clients.
+/// Starts a new cluster, injects the faults of `case`, and returns their impact on clients.
 async fn measure_impact(
     config: &ComparisonConfig,
     side: Side,
-    faults: &[ClusterFault],
+    &(_, faults, faulty_roles): &FaultCase,
 ) -> anyhow::Result<FaultImpact> {
     let hosts = SimulatedHosts::new(MEMBER_COUNT)?;
     let mount_disk =
@@ -171,18 +214,55 @@ async fn measure_impact(
     let cluster = BenchCluster::start_on_disks(config, side, &hosts, &disk_paths).await?;
     let leader_index = cluster.wait_for_leader().await?;
     let injector = FaultInjector { hosts: &hosts, disks: &disks, cluster: &cluster, leader_index };
+    let initial_term = fetch_highest_term(&cluster).await;
 
-    let endpoints = cluster.members.iter().map(|member| member.server.endpoint.clone());
-    let clients = FaultClients::start(endpoints.collect()).await?;
+    let address = |role: &usize| {
+        cluster.members[injector.member_index(*role)].server.endpoint.address.to_string()
+    };
+    let mut clients: Vec<String> = ALL_ROLES.iter().map(address).collect();
+    clients.push(clients.join(","));
+    // The other cluster runs on this thread too.
+    let load = spawn_blocking(move || GoLoad::start(&clients, REQUEST_DEADLINE)).await??;
     sleep(Duration::from_secs(1)).await;
 
-    let inject_result = injector.inject_and_sustain(faults).await;
+    let inject_result = injector.inject_and_sustain(faults, config.duration).await;
     // Heal even after an error, because a process blocked on a frozen disk cannot be killed.
     let heal_result = injector.heal();
     inject_result.and(heal_result)?;
-
     sleep(RECOVERY_TIME).await;
-    clients.stop().await
+
+    let mut reports = spawn_blocking(|| load.stop()).await??;
+    let repeated_writes: u64 = reports.iter().map(|report| report.repeated_writes).sum();
+    ensure!(repeated_writes == 0, "{} executed {repeated_writes} writes twice", side.name());
+
+    let mut impact = FaultImpact {
+        all_endpoints: reports.pop().context("the load has no report")?,
+        elections: fetch_highest_term(&cluster).await.saturating_sub(initial_term),
+        ..FaultImpact::default()
+    };
+    for (role, report) in ALL_ROLES.iter().zip(reports) {
+        let group =
+            if faulty_roles.contains(role) { &mut impact.faulty } else { &mut impact.healthy };
+        group.push(report);
+    }
+    Ok(impact)
+}
+
+/// Returns the highest term of the members that respond.
+async fn fetch_highest_term(cluster: &BenchCluster<'_>) -> u64 {
+    let mut highest_term = 0;
+    for member in &cluster.members {
+        let status_call = async {
+            let connection = Connection::open(&member.server.endpoint).await?;
+            connection.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await
+        };
+        if let Ok(Ok(pb::StatusResponse { raft_term, .. })) =
+            timeout(Duration::from_secs(1), status_call).await
+        {
+            highest_term = highest_term.max(raft_term);
+        }
+    }
+    highest_term
 }
 
 /// Injects faults into the network, disks and processes of a cluster.
@@ -194,8 +274,12 @@ struct FaultInjector<'a> {
 }
 
 impl FaultInjector<'_> {
-    /// Injects the faults in order, then sustains them for [`FAULT_TIME`].
-    async fn inject_and_sustain(&self, faults: &[ClusterFault]) -> anyhow::Result<()> {
+    /// Injects the faults in order, then sustains them for `duration`.
+    async fn inject_and_sustain(
+        &self,
+        faults: &[ClusterFault],
+        duration: Duration,
+    ) -> anyhow::Result<()> {
         for (index, fault) in faults.iter().enumerate() {
             self.inject_fault(*fault)?;
             // Consecutive one-way losses form a single fault, so they start together.
@@ -206,7 +290,7 @@ impl FaultInjector<'_> {
             }
         }
 
-        let end = Instant::now() + FAULT_TIME;
+        let end = Instant::now() + duration;
         while Instant::now() + SLOW_DISK_FREEZE_TIME / 2 < end {
             sleep(SLOW_DISK_FREEZE_TIME).await;
             for fault in faults {
@@ -282,18 +366,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extra_election_longer_outage_or_expired_lease_counts_as_regression() {
-        let no_impact = FaultImpact::default();
-        let one_election = FaultImpact { elections: 1, ..FaultImpact::default() };
-        assert!(is_regression(&one_election, &no_impact));
-        assert!(!is_regression(&no_impact, &one_election));
-        assert!(!is_regression(&one_election, &one_election));
+    fn more_failures_elections_or_lost_leases_count_as_regression() {
+        let failing = |count| {
+            let errors = [("timeout".to_owned(), count)].into();
+            let healthy = vec![GoClientReport { errors, ..GoClientReport::default() }];
+            FaultImpact { healthy, ..FaultImpact::default() }
+        };
+        assert!(is_regression(&failing(FAILURE_TOLERANCE + 1), &failing(0)));
+        assert!(!is_regression(&failing(FAILURE_TOLERANCE), &failing(0)));
+        assert!(!is_regression(&failing(0), &failing(100)));
 
-        let slow_election =
-            FaultImpact { longest_write_outage: Duration::from_secs(1), ..one_election };
-        assert!(!is_regression(&slow_election, &one_election));
-        assert!(is_regression(&FaultImpact { elections: 0, ..slow_election }, &no_impact));
-
-        assert!(is_regression(&FaultImpact { expired_leases: 1, ..no_impact }, &no_impact));
+        assert!(is_regression(&FaultImpact { elections: 3, ..failing(0) }, &failing(0)));
+        let all_endpoints = GoClientReport { lost_leases: 1, ..GoClientReport::default() };
+        assert!(is_regression(&FaultImpact { all_endpoints, ..failing(0) }, &failing(0)));
     }
 }
