@@ -94,8 +94,9 @@ fn simulation_is_deterministic_for_same_seed() {
 }
 
 /// Maximum number of seeds within which a bug must be caught. Any change in a member's disk access
-/// alters every run, so a bug that took a dozen seeds to catch may then take hundreds.
-const SEEDS_PER_BUG_MAX: u64 = 1000;
+/// alters every run, so a bug that took a dozen seeds to catch may then take hundreds. The
+/// rarest bugs show in about one seed of 500, and must not be missed by chance.
+const SEEDS_PER_BUG_MAX: u64 = 3000;
 
 /// Returns the seed that caught this bug according to `BUGS.md`. The search starts there, so a
 /// stale number only costs time.
@@ -106,15 +107,20 @@ fn documented_failing_seed(bug: Bug) -> u64 {
     seed_count.unwrap_or_else(|| panic!("BUGS.md has no number of seeds for {}", bug.name())) - 1
 }
 
+fn find_failing_seed(bug: Bug) -> Option<u64> {
+    let first_seed = documented_failing_seed(bug);
+    (first_seed..first_seed + SEEDS_PER_BUG_MAX)
+        .find(|seed| run(SimOptions { bug: Some(bug), ..options_for_seed(*seed) }).is_err())
+}
+
 #[test]
 fn simulation_catches_every_planted_bug() {
-    let mut failing_seeds = BTreeMap::new();
-    for bug in Bug::ALL.iter().copied() {
-        let failing_seed = (documented_failing_seed(bug)
-            ..documented_failing_seed(bug) + SEEDS_PER_BUG_MAX)
-            .find(|seed| run(SimOptions { bug: Some(bug), ..options_for_seed(*seed) }).is_err());
-        failing_seeds.insert(bug.name(), failing_seed);
-    }
+    // A few stale numbers can mean thousands of seeds, so the searches use all processors.
+    let failing_seeds: BTreeMap<_, _> = std::thread::scope(|scope| {
+        let start_search = |&bug: &Bug| scope.spawn(move || (bug.name(), find_failing_seed(bug)));
+        let searches: Vec<_> = Bug::ALL.iter().map(start_search).collect();
+        searches.into_iter().map(|search| search.join().expect("the search completes")).collect()
+    });
 
     eprintln!("failing seeds: {failing_seeds:?}");
     assert!(failing_seeds.values().all(Option::is_some), "not caught: see above");
