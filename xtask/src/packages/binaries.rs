@@ -26,6 +26,9 @@ pub(super) fn build(
     target_dir: &Path,
     with_failpoints: bool,
 ) -> anyhow::Result<PathBuf> {
+    // This build has other C flags. In a shared directory, it would take turns with the development
+    // build in recompiling the macros that contain C code, and everything that uses them.
+    let target_dir = &target_dir.join("static");
     let mut cargo = static_build_command(arch, target_dir)?;
     cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS);
     cargo.arg("--config").arg(format!(

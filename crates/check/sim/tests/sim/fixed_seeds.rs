@@ -97,6 +97,9 @@ fn simulation_is_deterministic_for_same_seed() {
 /// alters every run, so a bug that took a dozen seeds to catch may then take hundreds. The
 /// rarest bugs show in about one seed of 500, and must not be missed by chance.
 const SEEDS_PER_BUG_MAX: u64 = 3000;
+/// A bug counts as rare if it took more seeds than this. After such a change, the search for all of
+/// those takes most of an hour.
+const RARE_BUG_SEEDS_MIN: u64 = 80;
 
 /// Returns the seed that caught this bug according to `BUGS.md`. The search starts there, so a
 /// stale number only costs time.
@@ -114,11 +117,22 @@ fn find_failing_seed(bug: Bug) -> Option<u64> {
 }
 
 #[test]
-fn simulation_catches_every_planted_bug() {
+fn simulation_catches_frequent_planted_bugs() {
+    let is_frequent = |bug: &Bug| documented_failing_seed(*bug) < RARE_BUG_SEEDS_MIN;
+    assert_bugs_are_caught(&Vec::from_iter(Bug::ALL.iter().copied().filter(is_frequent)));
+}
+
+#[test]
+#[ignore = "soak: may search thousands of seeds"]
+fn soak_simulation_catches_every_planted_bug() {
+    assert_bugs_are_caught(&Bug::ALL[..]);
+}
+
+fn assert_bugs_are_caught(bugs: &[Bug]) {
     // A few stale numbers can mean thousands of seeds, so the searches use all processors.
     let failing_seeds: BTreeMap<_, _> = std::thread::scope(|scope| {
         let start_search = |&bug: &Bug| scope.spawn(move || (bug.name(), find_failing_seed(bug)));
-        let searches: Vec<_> = Bug::ALL.iter().map(start_search).collect();
+        let searches: Vec<_> = bugs.iter().map(start_search).collect();
         searches.into_iter().map(|search| search.join().expect("the search completes")).collect()
     });
 
@@ -134,7 +148,7 @@ fn simulation_catches_every_planted_bug() {
             panic!("see above");
         }
     }
-    eprintln!("caught all {} planted bugs", Bug::ALL.len());
+    eprintln!("caught all {} planted bugs", bugs.len());
 }
 
 #[test]
