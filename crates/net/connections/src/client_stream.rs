@@ -4,10 +4,16 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use mainstay_limits::memory::MemoryBudget;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::rewind::RewindStream;
-use super::socket::AcceptedSocket;
+use super::socket::{AcceptedSocket, enlarge_receive_buffer};
+
+/// Holds 100 KB per second for the 40 seconds after which kube-apiserver's keepalive fails.
+const RECEIVE_BUFFER_BYTES_MAX: usize = 4 << 20;
+/// Full buffers count toward a container's memory. With 256 MiB, they keep their default size.
+const RECEIVE_BUFFERS_PER_MEMORY_LIMIT: usize = 4096;
 
 /// An accepted stream, which replays the bytes consumed by protocol detection.
 pub enum ClientStream {
@@ -25,6 +31,18 @@ impl ClientStream {
                 let (transport, _) = io.inner().get_mut();
                 transport.inner()
             }
+        }
+    }
+
+    /// Lets the kernel accept a client's requests while this process is paused.
+    ///
+    /// Go's client aborts a connection, and all its calls, if it cannot send for ten seconds.
+    /// Upstream's small HTTP/2 window keeps the requests in the client, whereas the large one of
+    /// [`configure_http2_limits`](crate::configure_http2_limits) lets them fill the socket.
+    pub fn make_room_for_pause(&mut self, budget: &MemoryBudget) {
+        if let AcceptedSocket::Tcp(stream) = self.socket() {
+            let bytes = budget.limit() / RECEIVE_BUFFERS_PER_MEMORY_LIMIT;
+            enlarge_receive_buffer(stream, bytes.min(RECEIVE_BUFFER_BYTES_MAX));
         }
     }
 

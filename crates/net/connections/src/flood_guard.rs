@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use mainstay_env_os::wake_after_io;
 use mainstay_limits::Limit;
-use mainstay_limits::memory::MemoryAccount;
+use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
 use mainstay_types::limits::{
     CALL_BYTES, CLIENT_PROGRESS_BYTES_MIN, FRAMES_PER_POLL_MAX, SMALL_MESSAGE_BYTES_MAX,
     UNTRUSTED_HEADERS_FACTOR,
@@ -52,6 +52,8 @@ pub struct FloodGuard<IO> {
     has_used_turn: bool,
     /// `None` for HTTP/1.
     frame_counter: Option<FrameCounter>,
+    /// Runs once, before the first read from a trusted connection.
+    on_trusted: Option<fn(&mut IO, &MemoryBudget)>,
 }
 
 /// What a client has sent that can make h2 queue a frame regardless of flow control.
@@ -74,6 +76,7 @@ impl<IO> FloodGuard<IO> {
             poll_start,
             has_used_turn: false,
             frame_counter: None,
+            on_trusted: None,
         }
     }
 
@@ -90,6 +93,12 @@ impl<IO> FloodGuard<IO> {
             frame_counter: Some(FrameCounter::new(ping_policy)),
             ..FloodGuard::http1(io, admission)
         }
+    }
+
+    /// Calls `configure` on the wrapped connection once it has become trusted.
+    #[must_use]
+    pub fn on_trusted(self, configure: fn(&mut IO, &MemoryBudget)) -> FloodGuard<IO> {
+        FloodGuard { on_trusted: Some(configure), ..self }
     }
 
     /// Returns whether the connection has reached its limit for the current poll.
@@ -160,6 +169,10 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
         }
         if this.has_too_many_unread_responses() {
             return Poll::Pending;
+        }
+
+        if let Some(configure) = this.on_trusted.take_if(|_| this.admission.is_trusted()) {
+            configure(&mut this.io, this.admission.client().budget());
         }
 
         ready!(this.admission.poll_read_capacity(cx));

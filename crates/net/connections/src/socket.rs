@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use nix::{libc, setsockopt_impl, sockopt_impl};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
@@ -106,6 +107,18 @@ pub fn limit_unsent_data(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }
 
+/// Lets the kernel hold `bytes` that have not been read yet. Errors are ignored.
+///
+/// `SO_RCVBUF` would be capped at 208 KiB on most systems, and turn off the kernel's tuning for
+/// distant clients. Instead, Linux enlarges the buffer to hold a socket's low-water mark, and keeps
+/// that size when the mark is lowered again.
+pub(crate) fn enlarge_receive_buffer(stream: &TcpStream, bytes: usize) {
+    sockopt_impl!(LowWaterMark, SetOnly, libc::SOL_SOCKET, libc::SO_RCVLOWAT, usize);
+
+    let _ = nix::sys::socket::setsockopt(stream, LowWaterMark, &bytes);
+    let _ = nix::sys::socket::setsockopt(stream, LowWaterMark, &1);
+}
+
 fn not_connected_error<T>() -> Poll<io::Result<T>> {
     Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
 }
@@ -151,5 +164,28 @@ impl AsyncWrite for AcceptedSocket {
             AcceptedSocket::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
             AcceptedSocket::Detached(_) | AcceptedSocket::Closed => not_connected_error(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn enlarged_socket_holds_more_and_still_delivers_single_byte() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("the listener is bound");
+        let mut client = TcpStream::connect(address).await.expect("the client connects");
+        let (mut server, _) = listener.accept().await.expect("the server accepts");
+
+        enlarge_receive_buffer(&server, 1 << 20);
+        let buffer_bytes = socket2::SockRef::from(&server).recv_buffer_size();
+        assert!(buffer_bytes.expect("the size is readable") >= 1 << 20);
+
+        client.write_u8(7).await.expect("the byte is sent");
+        assert_eq!(server.read_u8().await.expect("the byte arrives"), 7);
     }
 }

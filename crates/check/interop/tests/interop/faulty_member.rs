@@ -264,3 +264,21 @@ fn go_client_loses_no_write_through_followers_of_silent_leader() {
         assert!(!is_soak() || report.slowest_success_secs < 2.0, "{report:?}");
     }
 }
+
+/// Go's client aborts a connection whose socket has been full for ten seconds.
+#[test]
+#[ignore = "soak: needs Go, and 8 GiB of memory for large receive buffers"]
+fn soak_go_client_keeps_connection_to_paused_member() {
+    let mut cluster = start_cluster("go-paused", EtcdKind::Mainstay);
+    let clients = [FAULTY, HEALTHY].map(|member| cluster.nodes[member].endpoint());
+    let load = GoLoad::start(&clients, TIMEOUT).expect("the load starts");
+    wait_for_revisions(&mut cluster, HEALTHY, 10);
+
+    // The other client takes about 20 seconds for these writes.
+    cluster.nodes[FAULTY].pause();
+    wait_for_revisions(&mut cluster, HEALTHY, 300);
+    cluster.nodes[FAULTY].resume();
+
+    let report = load.stop().expect("the load reports").remove(0);
+    assert_eq!((report.failures(), report.repeated_writes), (0, 0), "{report:?}");
+}

@@ -129,7 +129,8 @@ async fn run_http2(context: Rc<ConnectionContext>, io: ClientStream) -> hyper::R
 
     let poll_tick = PollStartSignal::default();
     let admission = Rc::clone(&context.admission);
-    let guarded_io = FloodGuard::http2(io, Rc::clone(&admission), poll_tick.clone(), ping_policy);
+    let guarded_io = FloodGuard::http2(io, Rc::clone(&admission), poll_tick.clone(), ping_policy)
+        .on_trusted(ClientStream::make_room_for_pause);
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
     let service =
         service_fn(move |request| Box::pin(handle_http2_request(Rc::clone(&context), request)));
