@@ -96,8 +96,6 @@ pub struct HistoryChunk {
     /// The revision to continue with, which is after the read's first revision. All earlier
     /// events in demand are in `batches`.
     pub next_revision: i64,
-    /// The current revision of the view that was read.
-    pub view_revision: i64,
 }
 
 impl HistoryChunk {
@@ -202,10 +200,10 @@ impl WatchHub {
 
         match result.and_then(HistoryChunk::validate) {
             Ok(chunk) => {
-                let HistoryChunk { batches, next_revision, view_revision } = chunk;
+                let HistoryChunk { batches, next_revision } = chunk;
                 let mut batches: Vec<SharedEventBatch> =
                     batches.into_iter().map(SharedEventBatch::from_history).collect();
-                self.deliver_chunk(&slots, &mut batches, next_revision, view_revision, host);
+                self.deliver_chunk(&slots, &mut batches, next_revision, host);
             }
             Err(HistoryError::Compacted(revision)) => {
                 self.on_compaction(revision, host);
@@ -221,7 +219,7 @@ impl WatchHub {
             Err(HistoryError::Failed(reason)) => {
                 for slot in slots {
                     let body = WatchResponseBody::Failed(reason.clone().into());
-                    self.cancel_watcher(slot, self.store_revision, body, host);
+                    self.cancel_watcher(slot, body, host);
                 }
             }
         }
@@ -292,7 +290,7 @@ impl WatchHub {
             |shared_batch, host| read_prev_kvs(shared_batch, &mut prev_kv_watchers, host),
             |chunk, host| {
                 let next_revision = start_revision + chunk.len() as i64;
-                self.deliver_chunk(slots, chunk, next_revision, self.revision, host);
+                self.deliver_chunk(slots, chunk, next_revision, host);
             },
         );
         self.recent_batches = recent_batches;
@@ -340,12 +338,14 @@ impl WatchHub {
 
     /// Sends watchers the events of `batches` that they have not received, and updates their phase.
     /// `batches` must contain every relevant event before revision `next_revision`.
+    ///
+    /// The header has the chunk's last revision rather than the store's, because some clients
+    /// resume from it (semantics 6.6).
     fn deliver_chunk(
         &mut self,
         slots: &[u32],
         batches: &mut [SharedEventBatch],
         next_revision: i64,
-        header_revision: i64,
         host: &mut dyn WatchHost,
     ) {
         let mut index = WatcherIndex::default();
@@ -389,14 +389,13 @@ impl WatchHub {
                     Err(EncodeFailure::Unreadable(error)) => {
                         self.cancel_watcher(
                             slot,
-                            self.store_revision,
                             WatchResponseBody::Failed(error.to_string().into()),
                             host,
                         );
                         continue;
                     }
                 };
-                if !self.send_events(slot, header_revision, events, host) {
+                if !self.send_events(slot, next_revision - 1, events, host) {
                     self.block_watcher(slot);
                 }
             }

@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - A watcher's events are newer than its earlier events and progress notifications.
-//! - A progress notification is not older than the watcher's earlier events and notifications.
+//! - A watcher's events are newer than the headers of its earlier events and progress notifications.
+//! - A progress notification is not older than those headers.
 //!
 //! A client that reconnects resumes after the last revision that it received, so it would otherwise
 //! miss or repeat events. Both rules concern whole responses, before they are split into fragments.
@@ -146,7 +146,7 @@ pub(crate) struct Watcher {
     /// The next revision to send. This field is not updated while the watcher is synced. A synced
     /// watcher continues at this revision or at the hub's next one, whichever is later.
     pub(crate) next_revision: i64,
-    /// The revision of the last event or progress notification that was sent, or `i64::MIN`.
+    /// The header revision of the last events or progress notification, or `i64::MIN`.
     sent_revision: i64,
     pub(crate) phase: WatcherPhase,
     /// Distinguishes the watcher from a later one in the same slot.
@@ -597,7 +597,7 @@ impl WatchHub {
                 }
                 Err(EncodeFailure::Unreadable(error)) => {
                     let body = WatchResponseBody::Failed(error.to_string().into());
-                    self.cancel_watcher(slot, self.revision, body, host);
+                    self.cancel_watcher(slot, body, host);
                     continue;
                 }
             };
@@ -610,7 +610,8 @@ impl WatchHub {
         self.synced.group_mut(group_id).matching_events = matching_events;
     }
 
-    /// Queues events for a watcher. Returns `false` if the stream's outbox is full.
+    /// Queues a watcher's remaining events up to `revision`, which goes into the header. Returns
+    /// `false` if the stream's outbox is full.
     pub(crate) fn send_events(
         &mut self,
         slot: u32,
@@ -639,7 +640,7 @@ impl WatchHub {
         stream_state.is_paused = !was_queued;
         if was_queued {
             watcher.is_idle = false;
-            watcher.sent_revision = events.last_revision;
+            watcher.sent_revision = revision;
         }
         was_queued
     }
@@ -709,14 +710,14 @@ impl WatchHub {
     }
 
     fn cancel_compacted_watcher(&mut self, slot: u32, host: &mut dyn WatchHost) {
-        self.cancel_watcher(slot, 0, WatchResponseBody::Compacted(self.compact_revision), host);
+        self.cancel_watcher(slot, WatchResponseBody::Compacted(self.compact_revision), host);
     }
 
-    /// Cancels a watcher without a client request, and sends `body` as the reason.
+    /// Cancels a watcher without a client request, and sends `body` as the reason. The header has
+    /// revision 0, because the watcher lacks events (semantics 6.5).
     pub(crate) fn cancel_watcher(
         &mut self,
         slot: u32,
-        revision: i64,
         body: WatchResponseBody,
         host: &mut dyn WatchHost,
     ) {
@@ -729,7 +730,7 @@ impl WatchHub {
         let watch_id = watcher.id;
         self.streams.get_mut(&stream).expect(STREAM_IS_OPEN).canceled_watchers += 1;
         self.drop_progress_requests(stream);
-        host.force_send(stream, WatchReply { watch_id, revision, fragment: false, body });
+        host.force_send(stream, WatchReply { watch_id, revision: 0, fragment: false, body });
     }
 
     /// Removes a watcher and frees its id.
@@ -826,12 +827,11 @@ impl Watcher {
     }
 }
 
-/// The events of one response, and the revisions that they span.
+/// The events of one response, and the revision of the first.
 #[derive(Clone)]
 pub(crate) struct SelectedEvents {
     encoded: EncodedEvents,
     first_revision: i64,
-    last_revision: i64,
 }
 
 /// Caches the encoded events of one watcher group, once for each distinct [`EventSelection`].
@@ -859,13 +859,11 @@ impl EncodedEventCache {
 
         let mut encoded_events = Vec::new();
         let mut first_revision = i64::MAX;
-        let mut last_revision = i64::MIN;
         for EventPosition { batch_index, event_index } in matching_events.iter() {
             let shared_batch = &mut batches[batch_index as usize];
             let kind = shared_batch.batch.events[event_index as usize].kind;
             if selection.includes(kind, shared_batch.batch.revision) {
                 first_revision = first_revision.min(shared_batch.batch.revision);
-                last_revision = shared_batch.batch.revision;
                 let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);
                 encoded_events.push(shared_batch.encode_event(
                     event_index as usize,
@@ -875,11 +873,8 @@ impl EncodedEventCache {
             }
         }
 
-        let events = EncodedEvents::from_list(encoded_events).map(|encoded| SelectedEvents {
-            encoded,
-            first_revision,
-            last_revision,
-        });
+        let events = EncodedEvents::from_list(encoded_events)
+            .map(|encoded| SelectedEvents { encoded, first_revision });
         self.entries.push((selection, events.clone()));
         Ok(events)
     }

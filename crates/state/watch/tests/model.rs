@@ -134,7 +134,7 @@ impl ModelStore {
             }
             batches.push(Arc::new(EventBatch { revision: batch.revision, events }));
         }
-        Ok(HistoryChunk { batches, next_revision, view_revision: self.revision })
+        Ok(HistoryChunk { batches, next_revision })
     }
 }
 
@@ -482,9 +482,10 @@ impl HubSimulation {
             assert!(!watcher.is_canceled && watcher.next_revision.is_some(), "inactive watcher");
             let last_revision = events.last().unwrap().kv.as_ref().unwrap().mod_revision;
             assert!(revision >= last_revision);
-            let expected_events = undelivered_events(store, watcher, last_revision);
+            // A client may resume from the header, so the events must be complete up to it.
+            let expected_events = undelivered_events(store, watcher, revision);
             check_events(&events, &expected_events, watcher.request.prev_kv, store);
-            watcher.next_revision = Some(last_revision + 1);
+            watcher.next_revision = Some(revision + 1);
         }
     }
 

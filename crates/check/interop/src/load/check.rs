@@ -16,6 +16,10 @@ use super::history::{
     Request, Response, ResponseKind, Row, Rows, Write,
 };
 
+/// Upstream etcd sends a lagging watcher this many revisions at a time, under a header with the
+/// store's revision (semantics 6.6).
+const UPSTREAM_BATCH_REVISIONS: i64 = 1_000;
+
 /// A property that every history must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
@@ -25,6 +29,8 @@ pub enum Rule {
     WatchesAgree,
     /// A progress notification names the revision of the last event.
     ProgressMatchesEvents,
+    /// So does the header of a response with events, from which some clients resume.
+    HeadersMatchEvents,
     /// A write or linearizable read is not older than any earlier response, of any kind.
     ResponsesAreFresh,
     /// The revision of every response is in the history of events.
@@ -141,7 +147,7 @@ struct Checker<'a> {
 
 impl<'a> Checker<'a> {
     fn require(&mut self, rule: Rule, holds: bool, example: fmt::Arguments<'_>) {
-        if !holds {
+        if !holds && !self.history.exemptions.contains(&rule) {
             self.violations.examples.entry(rule).or_insert_with(|| example.to_string());
         }
     }
@@ -170,6 +176,12 @@ impl<'a> Checker<'a> {
                     continue;
                 }
             };
+
+            let last_event = events.last().expect("a notification has events");
+            let is_header_true = response.header_revision == last_event.revision;
+            let is_upstream_batch = response.header_revision > last_event.revision
+                && last_event.revision - response.previous_revision == UPSTREAM_BATCH_REVISIONS;
+            self.require(Rule::HeadersMatchEvents, is_header_true || is_upstream_batch, example);
 
             let batches = events.chunk_by(|event, next| event.revision == next.revision);
             for (batch, next_revision) in batches.zip(response.previous_revision + 1..) {

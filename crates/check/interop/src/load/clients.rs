@@ -329,6 +329,7 @@ impl Connection {
     fn record_watch_response(&self, response: pb::WatchResponse, revision: &mut i64) {
         let member = self.member;
         let previous_revision = *revision;
+        let header_revision = response.header.unwrap_or_default().revision;
         let events: Vec<_> = response.events.into_iter().map(wire::parse_event).collect();
 
         let mut state = self.shared.state();
@@ -343,11 +344,12 @@ impl Connection {
             return;
         } else {
             *state.response_counts.entry((member, ResponseKind::Progress)).or_default() += 1;
-            Notification::Progress { revision: response.header.unwrap_or_default().revision }
+            Notification::Progress { revision: header_revision }
         };
 
         let received_at = self.shared.start.elapsed();
-        let response = WatchResponse { member, received_at, previous_revision, notification };
+        let response =
+            WatchResponse { member, received_at, previous_revision, notification, header_revision };
         state.history.watch_responses.push(response);
     }
 }

@@ -195,6 +195,8 @@ pub(super) struct WatchResponse {
     /// Revision of the stream's previous event, or else the one before its start revision.
     pub(super) previous_revision: i64,
     pub(super) notification: Notification,
+    /// Revision in the header of a response with events.
+    pub(super) header_revision: i64,
 }
 
 /// The Raft term in a response, from which elections are inferred.
@@ -223,6 +225,8 @@ pub(super) struct History {
     pub(super) initial_leases: BTreeSet<i64>,
     /// Whether keys outside [`KEY_PREFIX`] and leases outside [`LEASE_IDS`] are legitimate.
     pub(super) has_other_clients: bool,
+    /// The rules that are not checked.
+    pub(super) exemptions: Vec<super::Rule>,
     pub(super) requests: Vec<Request>,
     pub(super) watch_responses: Vec<WatchResponse>,
     pub(super) terms: Vec<TermSample>,

@@ -70,5 +70,6 @@ mod tls;
 mod trial;
 mod v2;
 mod vm;
+mod watch_headers;
 
 use mainstay_interop::long_timeouts;

@@ -42,6 +42,8 @@ impl WatchChecker {
                 let events: Vec<mvccpb::Event> =
                     events.as_slice().iter().map(decode_event).collect();
                 self.check_events(model, member, response.revision, &events);
+                // Some clients resume from the header.
+                self.check_no_events_missed(model, member, response.revision, "a header");
                 WatchStreamState::Open
             }
             WatchResponseBody::Progress => {

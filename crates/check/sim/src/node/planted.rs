@@ -352,11 +352,7 @@ impl PlantedBug {
     pub(super) fn intercept_history(&mut self, result: &mut Result<HistoryChunk, HistoryError>) {
         match (self.bug, &mut *result) {
             (Bug::WatchLostAtCompaction, &mut Err(HistoryError::Compacted(revision))) => {
-                *result = Ok(HistoryChunk {
-                    batches: Vec::new(),
-                    next_revision: revision,
-                    view_revision: revision,
-                });
+                *result = Ok(HistoryChunk { batches: Vec::new(), next_revision: revision });
             }
             (Bug::WatchLostAtInstall, Ok(chunk)) if self.state.has_received_snapshot => {
                 self.state.has_received_snapshot = false;

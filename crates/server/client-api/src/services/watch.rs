@@ -344,6 +344,8 @@ impl WatcherPermissions {
                 self.watchers.remove(&response.watch_id);
                 if let Some(reason) = self.revocations.remove(&response.watch_id) {
                     response.body = WatchResponseBody::Failed(reason);
+                    // The watcher lacks events, so the header must claim no revision.
+                    response.revision = 0;
                 }
             }
             // A stream-wide progress notification claims that all watchers have received their

@@ -125,11 +125,7 @@ pub(super) fn read_chunk(
         return Ok(ChunkOutcome::NeedsMemory(memory_bytes));
     }
     let batches = batches.into_iter().map(Arc::new).collect();
-    Ok(ChunkOutcome::Complete(HistoryChunk {
-        batches,
-        next_revision,
-        view_revision: view.revision(),
-    }))
+    Ok(ChunkOutcome::Complete(HistoryChunk { batches, next_revision }))
 }
 
 /// Copies an event and, on demand, its previous value, so that they keep no pages in memory.

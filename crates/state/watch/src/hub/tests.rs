@@ -324,8 +324,7 @@ fn progress_request_waits_for_watcher_reading_history() {
     fixture.hub.skip_to(12, &mut fixture.host);
     fixture.run_until_idle();
     let read = fixture.host.reads.pop().unwrap();
-    let chunk =
-        HistoryChunk { batches: vec![put_batch(13, &["a"])], next_revision: 14, view_revision: 13 };
+    let chunk = HistoryChunk { batches: vec![put_batch(13, &["a"])], next_revision: 14 };
     fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
     fixture.run_until_idle();
     assert_eq!(fixture.next_response().unwrap().events().len(), 1);
@@ -427,7 +426,7 @@ fn slow_watch_stream_catches_up_from_memory_in_bounded_chunks() {
     fixture.hub.on_outbox_drained(STREAM);
     fixture.run_until_idle();
     let response = fixture.next_response().unwrap();
-    assert_eq!(response.revision, 1_500);
+    assert_eq!(response.revision, 1_011, "the header has the chunk's last revision");
     assert_eq!(response.events().len(), WATCH_CATCHUP_REVISIONS_MAX);
 
     fixture.hub.on_outbox_drained(STREAM);
@@ -491,7 +490,7 @@ fn watcher_catches_up_while_new_revisions_arrive() {
     fixture.publish_puts(11, &["a"]);
     fixture.publish_puts(12, &["ab"]);
     let batches = vec![put_batch(8, &["a", "ab"])];
-    let chunk = HistoryChunk { batches, next_revision: 11, view_revision: 10 };
+    let chunk = HistoryChunk { batches, next_revision: 11 };
     fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
     fixture.run_until_idle();
     assert!(fixture.host.reads.is_empty(), "the newer revisions are served from memory");
@@ -518,7 +517,7 @@ fn failed_history_read_cancels_watchers_still_waiting_for_it() {
 
     let read_result = Err(HistoryError::Failed("disk".into()));
     fixture.hub.complete_history_read(read.id, read_result, &mut fixture.host);
-    assert_eq!(fixture.next_response(), response(1, 10, WatchResponseBody::Failed("disk".into())));
+    assert_eq!(fixture.next_response(), response(1, 0, WatchResponseBody::Failed("disk".into())));
     assert_eq!(fixture.next_response(), None);
 
     fixture.hub.close_stream(STREAM);
@@ -540,7 +539,7 @@ fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
     let mut responses: Vec<_> = std::iter::from_fn(|| fixture.next_response()).collect();
     responses.sort_by_key(|response| response.watch_id);
     let failure_response =
-        |id| response(id, 11, WatchResponseBody::Failed("page 7 is damaged".into()));
+        |id| response(id, 0, WatchResponseBody::Failed("page 7 is damaged".into()));
     assert_eq!(responses[0].events().len(), 1, "the watcher without prev_kv gets the event");
     assert_eq!(responses[1..], [failure_response(1).unwrap(), failure_response(2).unwrap()]);
 
@@ -617,7 +616,7 @@ fn history_with_unordered_revisions_cancels_watcher() {
 
         let read = fixture.host.reads.pop().unwrap();
         let batches = revisions.iter().map(|&revision| put_batch(revision, &["a"])).collect();
-        let chunk = HistoryChunk { batches, next_revision, view_revision: 10 };
+        let chunk = HistoryChunk { batches, next_revision };
         fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
 
         let body = fixture.next_response().unwrap().body;
@@ -659,8 +658,7 @@ fn large_revision_and_compaction_cancel_no_watcher() {
     fixture.hub.on_compaction(12, &mut fixture.host);
 
     let read = fixture.host.reads.pop().unwrap();
-    let chunk =
-        HistoryChunk { batches: vec![put_batch(11, &["a"])], next_revision: 12, view_revision: 11 };
+    let chunk = HistoryChunk { batches: vec![put_batch(11, &["a"])], next_revision: 12 };
     fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
     fixture.run_until_idle();
     assert_eq!(fixture.next_response().unwrap().events().len(), 1);

@@ -90,7 +90,17 @@ impl History {
 
     fn notify(mut self, previous_revision: i64, notification: Notification) -> History {
         let received_at = self.now();
-        let response = WatchResponse { member: 0, received_at, previous_revision, notification };
+        let header_revision = match &notification {
+            Notification::Events(events) => events.last().map_or(0, |event| event.revision),
+            Notification::Progress { .. } | Notification::Compacted => 0,
+        };
+        let response = WatchResponse {
+            member: 0,
+            received_at,
+            previous_revision,
+            notification,
+            header_revision,
+        };
         self.watch_responses.push(response);
         self
     }
@@ -129,6 +139,15 @@ fn skipped_repeated_or_compacted_events_are_detected() {
 fn revision_with_two_contents_is_detected() {
     base().watch(&[created(2, A, LEASE)]).assert_correct();
     base().watch(&[created(2, A, 0)]).assert_breaks(&[WatchesAgree]);
+}
+
+#[test]
+fn header_before_or_after_last_event_is_detected() {
+    for header_revision in [1, 3] {
+        let mut history = base();
+        history.watch_responses[0].header_revision = header_revision;
+        history.assert_breaks(&[HeadersMatchEvents]);
+    }
 }
 
 #[test]

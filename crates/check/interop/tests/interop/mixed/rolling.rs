@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mainstay_interop::cluster::{ClusterSpec, scenarios};
+use mainstay_interop::load::Rule;
 use mainstay_interop::{EtcdKind, TestDirectory, UpstreamVersion, long_timeouts, mainstay_binary};
 use mainstay_testing::{gate_or_soak, until};
 
@@ -61,6 +62,8 @@ fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
         }
     }
 
+    // 0.2.0 sends chunks of history under headers that are ahead of them.
+    load.exempt_from(Rule::HeadersMatchEvents);
     let report = cluster.verify_load(&load).expect("the history is consistent");
     eprintln!("{report:#?}");
     let revision = cluster.check_equal_hashes().to_string();
