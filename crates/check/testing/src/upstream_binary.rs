@@ -121,8 +121,13 @@ fn build_go_binary(module: &str, name: &str) -> io::Result<PathBuf> {
     let _lock = lock_across_tests(&output_name);
 
     // Go's own check would inspect hundreds of packages in every test's process.
-    let mut sources = fs::read(source_dir.join("go.mod"))?;
-    sources.extend(fs::read(source_dir.join("member_test.go"))?);
+    let mut sources = Vec::new();
+    for entry in fs::read_dir(&source_dir)? {
+        let path = entry?.path();
+        if path.is_file() {
+            sources.extend(fs::read(path)?);
+        }
+    }
     let built_sources_path = output_dir.join("sources");
     let built_sources = fs::read(&built_sources_path).unwrap_or_default();
     if built_sources != sources {

@@ -84,7 +84,11 @@ impl ParsedArgs {
             return Ok(());
         }
 
-        let value = FlagValue::parse(kind, text).map_err(|error| {
+        let value = match &known_flag {
+            KnownFlag::Flag(flag) => self.settings.value(flag).update(kind, text),
+            KnownFlag::Renamed(_) | KnownFlag::Removed(..) => FlagValue::parse(kind, text),
+        };
+        let value = value.map_err(|error| {
             ParseExit::Usage(match kind {
                 FlagType::Bool => format!("invalid boolean value {text:?} for -{name}: {error}"),
                 _ => format!("invalid value {text:?} for flag -{name}: {error}"),
@@ -97,11 +101,6 @@ impl ParsedArgs {
 
         self.flag_names.push(name.to_owned());
         match known_flag {
-            // As in etcd, an empty URL list keeps the previous value but marks the flag as set.
-            KnownFlag::Flag(flag) if kind == FlagType::Urls && text.is_empty() => {
-                let previous_value = self.settings.value(flag);
-                self.settings.set(flag, previous_value);
-            }
             KnownFlag::Flag(flag) => self.settings.set(flag, value),
             KnownFlag::Renamed(flag) => self.settings.set_renamed(flag, value),
             KnownFlag::Removed(..) => {}

@@ -243,6 +243,16 @@ impl Gates {
             .map(|(_, is_enabled)| *is_enabled)
     }
 
+    /// Adds the gates of a later `--feature-gates` flag. As in etcd, a named gate takes its last
+    /// value, whereas `AllAlpha` and `AllBeta` affect only gates that have no value yet.
+    pub(crate) fn merge(&mut self, later: Gates) {
+        self.all_alpha = self.all_alpha.or(later.all_alpha);
+        self.all_beta = self.all_beta.or(later.all_beta);
+        for (gate, is_enabled) in later.named {
+            self.set(gate, is_enabled);
+        }
+    }
+
     /// Sets `gate` explicitly, replacing any earlier value.
     pub fn set(&mut self, gate: FeatureGate, is_enabled: bool) {
         self.named.retain(|(other_gate, _)| *other_gate != gate);

@@ -159,6 +159,19 @@ pub fn load(input: &ConfigSources<'_>) -> ConfigOutcome {
     }
 }
 
+/// Returns the value that `args` and `env` give a flag, before validation and in the syntax of the
+/// command line, or `None` if they are rejected. Tests compare it with upstream's parser.
+#[doc(hidden)]
+pub fn parse_flag(
+    flag: &table::FlagSpec,
+    args: &[String],
+    env: &[(String, String)],
+) -> Option<String> {
+    let mut args = args::parse_args(args).ok()?;
+    variables::apply_env_vars(&mut args, env, &mut Vec::new()).ok()?;
+    Some(args.settings.value(flag).to_string())
+}
+
 /// Returns the configuration, or `None` if the command line asks for the version.
 fn build_config(
     mut args: args::ParsedArgs,

@@ -67,6 +67,20 @@ impl FlagValue {
             FlagType::Gates => FlagValue::Gates(Gates::parse(text)?),
         })
     }
+
+    /// Returns the value after the flag is given on the command line, perhaps again. As in etcd,
+    /// feature gates are merged, an empty list of URLs changes nothing, and otherwise the last
+    /// value wins.
+    pub(crate) fn update(self, kind: FlagType, text: &str) -> Result<FlagValue, FlagValueError> {
+        match (self, kind) {
+            (FlagValue::Gates(mut gates), _) => {
+                gates.merge(Gates::parse(text)?);
+                Ok(FlagValue::Gates(gates))
+            }
+            (value, FlagType::Urls) if text.is_empty() => Ok(value),
+            _ => FlagValue::parse(kind, text),
+        }
+    }
 }
 
 impl std::fmt::Display for FlagValue {

@@ -2,7 +2,7 @@
 //!
 //! - A boolean flag accepts a value only after `=`.
 //! - A flag value may begin with a dash.
-//! - If a flag is repeated, the last value wins.
+//! - If a flag is repeated, the last value wins. Lists are joined instead, without empty items.
 //! - Flags may appear before the subcommand they belong to.
 //! - A subcommand may be abbreviated to an unambiguous prefix.
 //! - Error messages match cobra's.
@@ -28,6 +28,11 @@ pub trait CliDefinition: Parser {
     /// Commands that the upstream tool lacks, such as `snapshot status`. An abbreviation selects
     /// one of them only if it matches no upstream command.
     const MAINSTAY_ONLY_COMMANDS: &[&str] = &[];
+
+    /// Returns the values of the flags that take comma-separated lists.
+    fn lists_mut(&mut self) -> Vec<&mut Vec<String>> {
+        Vec::new()
+    }
 }
 
 /// The reason why parsing the arguments did not produce a command to run.
@@ -131,7 +136,7 @@ pub fn parse_with_matches<P: CliDefinition>(
     let result = apply_pflag_syntax(root_command.clone())
         .no_binary_name(true)
         .try_get_matches_from(reordered_args)
-        .and_then(|matches| Ok((P::from_arg_matches(&matches)?, matches)));
+        .and_then(|matches| Ok((from_matches(&matches)?, matches)));
 
     result.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp
@@ -148,6 +153,15 @@ pub fn parse_with_matches<P: CliDefinition>(
         }
         _ => ParseArgsError::Usage(to_usage_error(&error, root_command.get_name(), &path)),
     })
+}
+
+fn from_matches<P: CliDefinition>(matches: &ArgMatches) -> Result<P, clap::Error> {
+    let mut cli = P::from_arg_matches(matches)?;
+    for list in cli.lists_mut() {
+        let items = list.iter().map(|item| item.trim()).filter(|item| !item.is_empty());
+        *list = items.map(str::to_owned).collect();
+    }
+    Ok(cli)
 }
 
 /// Splits `args` into the subcommand path, with abbreviations expanded, and the other arguments.

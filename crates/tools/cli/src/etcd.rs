@@ -19,7 +19,16 @@ pub enum EtcdCommand {
     GrpcProxy(GrpcProxyCommand),
 }
 
-impl CliDefinition for EtcdCommand {}
+impl CliDefinition for EtcdCommand {
+    fn lists_mut(&mut self) -> Vec<&mut Vec<String>> {
+        match self {
+            EtcdCommand::Gateway(GatewayCommand::Start(args)) => vec![&mut args.cluster.endpoints],
+            EtcdCommand::GrpcProxy(GrpcProxyCommand::Start(args)) => {
+                vec![&mut args.cluster.endpoints, &mut args.listen_cipher_suites]
+            }
+        }
+    }
+}
 
 /// The subcommands of `gateway`.
 #[derive(Debug, Subcommand)]

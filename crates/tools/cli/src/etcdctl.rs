@@ -44,6 +44,10 @@ impl CliDefinition for EtcdctlArgs {
         "settings",
         "trial",
     ];
+
+    fn lists_mut(&mut self) -> Vec<&mut Vec<String>> {
+        vec![&mut self.global.endpoints]
+    }
 }
 
 /// Flags that every `etcdctl` command accepts.

@@ -104,7 +104,8 @@ async fn find_targets(args: &GatewayArgs) -> anyhow::Result<Vec<Target>> {
     }
 
     let endpoints = &args.cluster.endpoints;
-    Ok(endpoints.iter().map(|endpoint| Target::new(to_host_port(endpoint.trim()))).collect())
+    anyhow::ensure!(!endpoints.is_empty(), "no endpoints found");
+    Ok(endpoints.iter().map(|endpoint| Target::new(to_host_port(endpoint))).collect())
 }
 
 /// Converts an endpoint, which may be a URL and may lack the port, to `host:port`.

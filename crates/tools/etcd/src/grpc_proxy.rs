@@ -85,9 +85,7 @@ fn check_flags(args: &GrpcProxyArgs) -> anyhow::Result<()> {
         let max_name = args.tls_max_version.as_str();
         bail!("min version ({min_name}) is greater than max version ({max_name})");
     }
-    if min_version == Some(TlsVersion::Tls13)
-        && !non_empty_items(&args.listen_cipher_suites).is_empty()
-    {
+    if min_version == Some(TlsVersion::Tls13) && !args.listen_cipher_suites.is_empty() {
         bail!("cipher suites cannot be configured when only TLS1.3 is enabled");
     }
 
@@ -159,9 +157,9 @@ async fn serve_until_signal(args: &GrpcProxyArgs) -> anyhow::Result<i32> {
 /// Parses `--listen-cipher-suites` by the same rules as a member's `--cipher-suites`.
 fn parse_cipher_suites(args: &GrpcProxyArgs) -> Result<Option<Vec<String>>, InvalidConfig> {
     let flag = "listen-cipher-suites";
-    let names = non_empty_items(&args.listen_cipher_suites);
+    let names = &args.listen_cipher_suites;
     let mut notices = Vec::new();
-    let suites = select_tls12_suites(flag, &names, &mut notices)?;
+    let suites = select_tls12_suites(flag, names, &mut notices)?;
     log_notices(&notices);
     Ok((!names.is_empty()).then_some(suites))
 }
@@ -173,11 +171,6 @@ fn keepalive_timeout(flag_value: Duration) -> Duration {
 
 fn non_empty_path(path: &Path) -> Option<PathBuf> {
     if path.as_os_str().is_empty() { None } else { Some(path.to_owned()) }
-}
-
-fn non_empty_items(flag_values: &[String]) -> Vec<String> {
-    let items = flag_values.iter().map(|item| item.trim());
-    items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
 /// Returns the client listener's TLS settings, or `None` if it serves plaintext.
@@ -251,7 +244,7 @@ async fn build_proxy_settings(
         _ => bail!("--cert and --key must be set together"),
     };
 
-    let mut endpoints = non_empty_items(&args.cluster.endpoints);
+    let mut endpoints = args.cluster.endpoints.clone();
     if !args.cluster.discovery_srv.is_empty() {
         let srv_endpoints = discover_endpoints(&args.cluster, args.cacert.as_os_str()).await?;
         if !srv_endpoints.is_empty() {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
 	"testing"
 	"time"
 
@@ -14,7 +15,6 @@ import (
 	"go.etcd.io/etcd/etcdctl/v3/ctlv3"
 	"go.etcd.io/etcd/etcdutl/v3/etcdutl"
 	"go.etcd.io/etcd/pkg/v3/cobrautl"
-	"go.etcd.io/etcd/server/v3/embed"
 	"go.etcd.io/etcd/server/v3/etcdmain"
 )
 
@@ -23,9 +23,17 @@ func TestMain(*testing.M) {
 	case "etcdctl":
 		ctlv3.MustStart()
 	case "etcdutl":
-		runEtcdutl()
+		if err := newEtcdutlCommand().Execute(); err != nil {
+			cobrautl.ExitWithError(cobrautl.ExitError, err)
+		}
 	case "etcd-flags":
 		printServerFlags()
+	case "etcd-flag-cases":
+		if pattern, err := strconv.Atoi(os.Args[1]); err == nil {
+			printToolFlagCases(valuePatterns[pattern])
+		} else {
+			printServerFlagCases()
+		}
 	default:
 		// Importing etcdctl enables abbreviated commands, which the server does not accept.
 		cobra.EnablePrefixMatching = false
@@ -33,9 +41,9 @@ func TestMain(*testing.M) {
 	}
 }
 
-// runEtcdutl runs one of etcdutl's commands. Upstream exports them, but not their parent, so the
+// newEtcdutlCommand returns etcdutl's commands. Upstream exports them, but not their parent, so the
 // help text and the two global flags are not upstream's own.
-func runEtcdutl() {
+func newEtcdutlCommand() *cobra.Command {
 	parent := &cobra.Command{Use: "etcdutl"}
 	parent.AddCommand(etcdutl.NewDefragCommand())
 	parent.AddCommand(etcdutl.NewHashKVCommand())
@@ -47,18 +55,13 @@ func runEtcdutl() {
 	flags := parent.PersistentFlags()
 	flags.StringVarP(&etcdutl.OutputFormat, "write-out", "w", "simple", "output format")
 	flags.DurationVar(&etcdutl.FlockTimeout, "timeout", 10*time.Second, "lock timeout")
-
-	if err := parent.Execute(); err != nil {
-		cobrautl.ExitWithError(cobrautl.ExitError, err)
-	}
+	return parent
 }
 
 // printServerFlags prints the flags that the server defines, in the format of `etcd --help`. That
 // help is written by hand, so it omits some flags and misstates some defaults.
 func printServerFlags() {
-	flags := flag.NewFlagSet("etcd", flag.ExitOnError)
-	embed.NewConfig().AddFlags(flags)
-	flags.VisitAll(func(definition *flag.Flag) {
+	newServerFlags().VisitAll(func(definition *flag.Flag) {
 		fmt.Printf("  --%s '%s'\n", definition.Name, definition.DefValue)
 	})
 }

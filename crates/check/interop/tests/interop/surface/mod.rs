@@ -3,6 +3,7 @@
 //! Each test collects a [`Surface`] from both implementations. What only upstream has must be
 //! exactly what `docs/reference/omissions.md` lists.
 
+mod flag_values;
 mod flags;
 mod messages;
 mod metrics;
