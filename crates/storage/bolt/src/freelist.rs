@@ -124,46 +124,28 @@ impl FreeList {
     /// Allocates `page_count` contiguous pages and returns the first id, or `None` if the file must
     /// grow.
     ///
-    /// The longest run is consumed from its start, so that the pages of a commit are adjacent and
-    /// written together. A node that does not fit into the remainder uses the shortest run that is
-    /// long enough. With `prefer_low_pages`, both choices favor low page ids instead.
+    /// A node goes into the shortest run that holds it, which saves the long runs for large values.
+    /// The following nodes use the rest of that run while they fit, so that they are written
+    /// together. With `prefer_low_pages`, each node goes near the start of the file instead.
     pub(crate) fn allocate(&mut self, page_count: u64, prefer_low_pages: bool) -> Option<u64> {
-        if self.current_run.is_none() {
-            let lowest_run = self
-                .runs_by_start
-                .first_key_value()
-                .map(|(&first_page, &run_len)| PageRun::new(first_page, run_len));
-            let longest_run = self.runs_by_len.last().map(PageRun::from);
-            self.current_run = if prefer_low_pages { lowest_run } else { longest_run };
-            if let Some(run) = self.current_run {
+        let run = match self.current_run {
+            Some(run) if run.page_count >= page_count && !prefer_low_pages => run,
+            _ => {
+                self.return_unallocated_pages();
+                let run = if prefer_low_pages {
+                    self.find_run_near_file_start(page_count)?
+                } else {
+                    self.find_shortest_run(page_count)?
+                };
                 self.remove(run.first_page, run.page_count);
+                run
             }
-        }
-
-        let PageRun { first_page, page_count: run_len } = self.current_run?;
-        if run_len >= page_count {
-            let remainder = PageRun::new(first_page + page_count, run_len - page_count);
-            self.current_run = (remainder.page_count > 0).then_some(remainder);
-            self.free_pages -= page_count;
-            return Some(first_page);
-        }
-
-        let PageRun { first_page, page_count: run_len } = if prefer_low_pages {
-            self.find_run_near_file_start(page_count)?
-        } else {
-            self.find_shortest_run(page_count)?
         };
-        self.remove(first_page, run_len);
-        if run_len > page_count {
-            let remainder = PageRunByLength {
-                page_count: run_len - page_count,
-                first_page: first_page + page_count,
-            };
-            self.runs_by_start.insert(remainder.first_page, remainder.page_count);
-            self.runs_by_len.insert(remainder);
-        }
+
+        let remainder = PageRun::new(run.first_page + page_count, run.page_count - page_count);
+        self.current_run = (remainder.page_count > 0).then_some(remainder);
         self.free_pages -= page_count;
-        Some(first_page)
+        Some(run.first_page)
     }
 
     /// Returns the shortest free run of at least `page_count` pages.
@@ -174,6 +156,11 @@ impl FreeList {
 
     /// Like `find_shortest_run`, but prefers a low page id. The search is not exhaustive.
     fn find_run_near_file_start(&self, page_count: u64) -> Option<PageRun> {
+        let (&first_page, &first_run_len) = self.runs_by_start.first_key_value()?;
+        if first_run_len >= page_count {
+            return Some(PageRun::new(first_page, first_run_len));
+        }
+
         let mut lowest_run = self.find_shortest_run(page_count)?;
         let mut searched_len = lowest_run.page_count;
         for _ in 0..SEARCHED_LENGTHS_MAX {

@@ -1,8 +1,10 @@
 //! Benchmarks disk space reclamation: the bytes that a compaction writes, how soon the database
-//! file shrinks, and client latency during a defragmentation.
+//! file shrinks, client latency during a defragmentation, and how large the file grows when values
+//! of mixed sizes are rewritten.
 //!
 //! Puts and reads are probed in an open loop, 1,000 per second each.
 
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use crate::measure::metrics::{
 };
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
+use crate::measure::rng::LoadRng;
 use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
 use crate::measure::stats::run_order;
 use crate::scenarios::compare::ComparisonConfig;
@@ -34,6 +37,25 @@ const BASELINE_TIME: Duration = Duration::from_secs(20);
 const FILE_SIZE_INTERVAL: Duration = Duration::from_millis(250);
 /// The file counts as shrunk once its size is at most this multiple of the space in use.
 const SHRUNK_FILE_RATIO_MAX: f64 = 1.25;
+
+/// Number of times that some objects are rewritten and the history is compacted.
+const REWRITE_ROUNDS: usize = 36;
+
+/// A kind of Kubernetes object.
+struct ObjectKind {
+    name: &'static str,
+    count: u64,
+    value_bytes: Range<u64>,
+    puts_per_round: u64,
+}
+
+/// About 70 MB of objects, more than half of it in a few large Secrets.
+const OBJECT_KINDS: [ObjectKind; 4] = [
+    ObjectKind { name: "leases", count: 500, value_bytes: 400..600, puts_per_round: 500 },
+    ObjectKind { name: "events", count: 5_000, value_bytes: 600..1_200, puts_per_round: 250 },
+    ObjectKind { name: "pods", count: 2_500, value_bytes: 4_000..16_000, puts_per_round: 330 },
+    ObjectKind { name: "secrets", count: 250, value_bytes: 20_000..300_000, puts_per_round: 20 },
+];
 
 /// Benchmarks Mainstay and the reference, and prints the table.
 pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
@@ -66,17 +88,85 @@ async fn benchmark_server(
     spec: &ServerSpec<'_>,
     config: &ComparisonConfig,
 ) -> anyhow::Result<RunMetrics> {
+    let mut metrics = RunMetrics::default();
+    on_new_server(spec, async |server| collect_metrics(server, spec, config, &mut metrics).await)
+        .await?;
+    on_new_server(spec, async |server| rewrite_mixed_sizes(server, &mut metrics).await).await?;
+    Ok(metrics)
+}
+
+/// Runs `measure` on a server with an empty data directory.
+async fn on_new_server(
+    spec: &ServerSpec<'_>,
+    measure: impl AsyncFnOnce(&ServerProcess) -> Result<(), GrpcError>,
+) -> anyhow::Result<()> {
     remove_data_dir(&spec.data_dir)?;
     let (server, _) = ServerProcess::start(spec).await?;
 
-    let mut metrics = RunMetrics::default();
-    let result = collect_metrics(&server, spec, config, &mut metrics).await;
+    let result = measure(&server).await;
     server.ensure_running()?;
     result.with_context(|| spec.name.to_string())?;
 
     server.kill();
     remove_data_dir(&spec.data_dir)?;
-    Ok(metrics)
+    Ok(())
+}
+
+/// Rewrites objects of very different sizes, and compacts the previous round after each.
+async fn rewrite_mixed_sizes(
+    server: &ServerProcess,
+    metrics: &mut RunMetrics,
+) -> Result<(), GrpcError> {
+    let connection = Connection::open(&server.endpoint).await?;
+    let mut rng = LoadRng::new(7);
+    put_objects(&connection, &mut rng, |kind| kind.count).await?;
+
+    let start = Instant::now();
+    let mut file_sizes = Vec::new();
+    for _ in 0..REWRITE_ROUNDS {
+        let revision = fetch_revision(&server.endpoint).await?;
+        put_objects(&connection, &mut rng, |kind| kind.puts_per_round).await?;
+        let request = pb::CompactionRequest { revision, physical: true };
+        let _: pb::CompactionResponse =
+            connection.unary("/etcdserverpb.KV/Compact", &request).await?;
+        file_sizes.push(fetch_status(&connection).await?.db_size);
+    }
+
+    let largest_size = file_sizes.iter().copied().max().unwrap_or_default();
+    let shrink_count = file_sizes.windows(2).filter(|sizes| sizes[1] < sizes[0]).count();
+    let used_bytes = fetch_status(&connection).await?.db_size_in_use;
+    metrics.add(90, "mixed sizes: largest database, MB", largest_size as f64 / MB);
+    metrics.add(91, "mixed sizes: in use, MB", used_bytes as f64 / MB);
+    metrics.add(92, "mixed sizes: rounds in which it shrank", shrink_count as f64);
+    metrics.add(93, "mixed sizes: all rounds, s", start.elapsed().as_secs_f64());
+    Ok(())
+}
+
+/// Writes `put_count` different objects of each kind in random order, 20 per transaction.
+async fn put_objects(
+    connection: &Connection,
+    rng: &mut LoadRng,
+    put_count: fn(&ObjectKind) -> u64,
+) -> Result<(), GrpcError> {
+    let mut puts = Vec::new();
+    for kind in &OBJECT_KINDS {
+        let mut numbers: Vec<u64> = (0..kind.count).collect();
+        numbers.sort_by_cached_key(|_| rng.next_u64());
+        for number in &numbers[..put_count(kind) as usize] {
+            let Range { start, end } = kind.value_bytes;
+            let key = format!("/registry/{}/{number}", kind.name).into();
+            let value = vec![0; (start + rng.below(end - start)) as usize].into();
+            let put = pb::PutRequest { key, value, ..Default::default() };
+            puts.push(pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) });
+        }
+    }
+    puts.sort_by_cached_key(|_| rng.next_u64());
+
+    for chunk in puts.chunks(20) {
+        let request = pb::TxnRequest { success: chunk.to_vec(), ..Default::default() };
+        let _: pb::TxnResponse = connection.unary("/etcdserverpb.KV/Txn", &request).await?;
+    }
+    Ok(())
 }
 
 async fn collect_metrics(

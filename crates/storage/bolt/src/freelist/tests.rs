@@ -38,7 +38,7 @@ fn old_snapshot_does_not_block_reuse_of_newer_page() {
 }
 
 #[test]
-fn free_list_merges_adjacent_runs_and_allocates_longest_first() {
+fn free_list_merges_adjacent_runs_and_allocates_shortest_that_fits() {
     let mut free_list = FreeList::default();
     for (first_page, page_count) in [(30, 2), (10, 1), (12, 3), (11, 1), (40, 4)] {
         free_list.add(first_page, page_count);
@@ -46,15 +46,14 @@ fn free_list_merges_adjacent_runs_and_allocates_longest_first() {
     let merged_runs = [PageRun::new(10, 5), PageRun::new(30, 2), PageRun::new(40, 4)];
     assert_eq!(free_list.runs().collect::<Vec<_>>(), merged_runs);
 
-    assert_eq!(free_list.allocate(1, false), Some(10));
-    assert_eq!(free_list.allocate(1, false), Some(11));
-    assert_eq!(free_list.allocate(2, false), Some(12));
-    assert_eq!(free_list.allocate(2, false), Some(30), "falls back to the shortest run that fits");
-    assert_eq!(free_list.allocate(1, false), Some(14));
-    assert_eq!(free_list.allocate(5, false), None);
-    assert_eq!(free_list.allocate(1, false), Some(40));
+    assert_eq!(free_list.allocate(3, false), Some(40));
+    assert_eq!(free_list.allocate(1, false), Some(43), "continues in the same run");
+    assert_eq!(free_list.allocate(1, false), Some(30));
+    assert_eq!(free_list.allocate(6, false), None);
+    assert_eq!(free_list.allocate(1, true), Some(10));
+    assert_eq!(free_list.allocate(2, true), Some(11));
 
     free_list.return_unallocated_pages();
-    assert_eq!(free_list.runs().collect::<Vec<_>>(), [PageRun::new(41, 3)]);
+    assert_eq!(free_list.runs().collect::<Vec<_>>(), [PageRun::new(13, 2), PageRun::new(31, 1)]);
     assert_eq!(free_list.page_count(), 3);
 }

@@ -1,6 +1,7 @@
 //! Tests of whole files: against a model, with power cuts and damage, and with upstream bbolt.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod allocation;
 mod bulk_io;
 mod checksums;
 mod crafted;

@@ -339,23 +339,21 @@ fn repair_recovers_rows_under_damaged_branch_page() {
     }
     .create();
     let pages = run_etcdutl(&dir, "bbolt pages $S").expect_success();
-    let line =
-        pages.lines().find(|line| line.contains("branch")).expect("the database has a branch page");
-    let id = parse_page_id(line);
-    overwrite_bytes(&dir.join("member/snap/db"), id * 4096 + 8, &[0xff; 8]);
+    let db_path = dir.join("member/snap/db");
+    let intact_db = fs::read(&db_path).expect("read the database");
 
-    let stdout = dry_run_repair(&dir);
-    let count_rows = |text: &str| text.lines().count();
-    if stdout.contains("unreferenced pages") {
-        apply_repair(&dir);
-        assert_eq!(
-            count_rows(&run_etcdutl(&dir, "dump-db iterate-bucket $D key").expect_success()),
-            3999
-        );
-    } else {
-        // The bucket's root or last branch is damaged, so the lost range has no upper bound.
-        assert!(stdout.contains("to the last"), "{stdout}");
-    }
+    // The last commit has written some of the branches. For those, the repair is a rollback.
+    let mut branch_lines = pages.lines().filter(|line| line.contains("branch"));
+    let is_older_branch_damaged = branch_lines.any(|line| {
+        fs::write(&db_path, &intact_db).expect("restore the database");
+        overwrite_bytes(&db_path, parse_page_id(line) * 4096 + 8, &[0xff; 8]);
+        dry_run_repair(&dir).contains("unreferenced pages")
+    });
+    assert!(is_older_branch_damaged, "{pages}");
+
+    apply_repair(&dir);
+    let rows = run_etcdutl(&dir, "dump-db iterate-bucket $D key").expect_success();
+    assert_eq!(rows.lines().count(), 3999);
 }
 
 #[test]
