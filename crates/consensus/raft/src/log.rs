@@ -414,13 +414,16 @@ impl Log {
             let Some(write) = self.pending_writes.pop_front() else { break };
             self.durable = self.durable.max(write.last_index);
             self.unsynced_conf_changes.retain(|change| *change > write.commit);
-            let has_newer_snapshot = self.snapshot.is_some()
-                || self.pending_writes.iter().any(|later_write| later_write.has_snapshot);
-            if write.has_snapshot && !has_newer_snapshot {
+            // A stalled disk can leave 200,000 writes pending, so only a snapshot may scan them.
+            if write.has_snapshot && !self.has_unpersisted_snapshot() {
                 self.is_snapshot_pending = false;
                 self.applied = self.applied.max(self.handed_out);
             }
         }
+    }
+
+    fn has_unpersisted_snapshot(&self) -> bool {
+        self.snapshot.is_some() || self.pending_writes.iter().any(|write| write.has_snapshot)
     }
 
     /// Replaces the whole log with a snapshot.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfChange, Entry, EntryKind, HardState, InitialRaftLog, Message, Role, Snapshot,
+    ConfChange, Entry, EntryKind, HardState, InitialRaftLog, Message, Role, Snapshot, WriteId,
 };
 use mainstay_raft_node::{Effect, RaftInput, RaftNode, RaftNodeConfig, RefuseReason};
 use mainstay_types::{Index, MemberId, Term};
@@ -29,6 +29,7 @@ pub(crate) struct TestCluster {
     pub(crate) offline_members: Vec<MemberId>,
     /// Members whose disk writes never complete.
     pub(crate) stalled_disks: Vec<MemberId>,
+    pub(crate) last_stalled_writes: BTreeMap<MemberId, WriteId>,
     /// Two members that cannot reach each other.
     pub(crate) broken_link: Option<[MemberId; 2]>,
     /// Members whose state machines are paused, with the entries that each has yet to apply.
@@ -76,6 +77,7 @@ impl TestCluster {
             in_flight: VecDeque::new(),
             offline_members: Vec::new(),
             stalled_disks: Vec::new(),
+            last_stalled_writes: BTreeMap::new(),
             broken_link: None,
             stalled_appliers: BTreeMap::new(),
             applied: BTreeMap::new(),
@@ -106,7 +108,9 @@ impl TestCluster {
 
     pub(crate) fn execute_effect(&mut self, id: MemberId, effect: Effect) {
         match effect {
-            Effect::Persist { .. } if self.stalled_disks.contains(&id) => {}
+            Effect::Persist { write_id, .. } if self.stalled_disks.contains(&id) => {
+                self.last_stalled_writes.insert(id, write_id);
+            }
             Effect::Persist { snapshot, write_id, then_send, .. } => {
                 self.in_flight.extend(then_send);
                 self.feed(id, RaftInput::Persisted(write_id));
@@ -171,16 +175,18 @@ impl TestCluster {
                     self.feed(id, RaftInput::Tick);
                 }
             }
+            self.deliver_messages();
+        }
+    }
 
-            while let Some(message) = self.in_flight.pop_front() {
-                let endpoints = [message.from, message.to];
-                let is_link_broken = self
-                    .broken_link
-                    .is_some_and(|link| endpoints.iter().all(|id| link.contains(id)));
-                if !is_link_broken && !endpoints.iter().any(|id| self.offline_members.contains(id))
-                {
-                    self.feed(message.to, RaftInput::Peer(message));
-                }
+    /// Delivers messages until none are in flight.
+    pub(crate) fn deliver_messages(&mut self) {
+        while let Some(message) = self.in_flight.pop_front() {
+            let endpoints = [message.from, message.to];
+            let is_link_broken =
+                self.broken_link.is_some_and(|link| endpoints.iter().all(|id| link.contains(id)));
+            if !is_link_broken && !endpoints.iter().any(|id| self.offline_members.contains(id)) {
+                self.feed(message.to, RaftInput::Peer(message));
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Tests of the Raft node, both in isolation and in small clusters.
 
 mod acknowledgments;
+mod backlog;
 mod cluster;
 mod faulty_members;
 mod forged_messages;
