@@ -192,6 +192,7 @@ pub(crate) fn peer_options(
         peer_urls: url_strings(&config.initial_advertise_peer_urls),
         // As in upstream etcd: one second for queuing, plus one election timeout.
         dial_timeout: Duration::from_secs(1) + config.election_timeout,
+        election_timeout: config.election_timeout,
         read_timeout: config.peer_read_timeout,
         write_timeout: config.peer_write_timeout,
         local_addr,

@@ -12,6 +12,9 @@ pub(crate) const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluste
 pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 
+/// The sender's `--election-timeout` in milliseconds, in a request for a stream (Mainstay only).
+pub(crate) const ELECTION_TIMEOUT: HeaderName =
+    HeaderName::from_static("x-mainstay-election-timeout");
 /// Index of the last entry applied to a transferred database (Mainstay only).
 pub(crate) const DB_INDEX: HeaderName = HeaderName::from_static("x-mainstay-index");
 /// Term of the last entry applied to a transferred database (Mainstay only).

@@ -15,6 +15,8 @@ pub struct PeerTransportOptions {
     pub peer_urls: Vec<String>,
     /// Timeout for connecting to a peer (upstream uses 1 s plus the election timeout).
     pub dial_timeout: Duration,
+    /// `--election-timeout`, which peers are told.
+    pub election_timeout: Duration,
     /// `--raft-read-timeout`: how long a stream may be silent.
     pub read_timeout: Duration,
     /// `--raft-write-timeout`: how long written data may stay unacknowledged.
@@ -37,6 +39,7 @@ impl PeerTransportOptions {
         PeerTransportOptions {
             peer_urls,
             dial_timeout,
+            election_timeout: Duration::from_secs(1),
             read_timeout: io_timeout,
             write_timeout: io_timeout,
             local_addr: None,

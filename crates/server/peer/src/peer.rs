@@ -34,6 +34,8 @@ pub(crate) struct Peer {
     pub(crate) pool: ConnectionPool,
     /// Separate connections for queries, so that they do not delay posted messages.
     pub(crate) query_pool: ConnectionPool,
+    /// The election timeout that the peer reported when it last requested a stream.
+    pub(crate) election_timeout: Mutex<Option<std::time::Duration>>,
     append_queue: StreamQueue,
     message_queue: StreamQueue,
     /// Messages to send as POST requests.
@@ -73,6 +75,7 @@ impl Peer {
             // The extra connection is for the prober.
             pool: ConnectionPool::new(PEER_PIPELINE_POSTS + 1),
             query_pool: ConnectionPool::new(query_connections),
+            election_timeout: Mutex::default(),
             append_queue: StreamQueue::default(),
             message_queue: StreamQueue::default(),
             post_queue,

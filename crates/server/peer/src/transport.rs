@@ -211,6 +211,10 @@ impl Transport for PeerTransport {
         self.shared.table.load().peers.get(&member)?.status.connected_for()
     }
 
+    fn election_timeout_of(&self, member: MemberId) -> Option<Duration> {
+        *self.shared.peer(member)?.election_timeout.lock()
+    }
+
     fn call(&self, member: MemberId, call: PeerCall) -> PendingPeerResponse {
         let (mut result_sender, result_receiver) = oneshot::channel();
         let Some(peer) = self.shared.peer(member) else {

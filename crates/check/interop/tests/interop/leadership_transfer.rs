@@ -1,4 +1,4 @@
-//! A leader that is stopped or removed passes over a follower that has just frozen.
+//! The choice of a successor for a leader that is stopped or removed.
 
 use mainstay_interop::EtcdKind;
 use mainstay_interop::cluster::{ClusterSpec, ProcessCluster};
@@ -44,4 +44,48 @@ fn removed_leader_passes_over_frozen_follower() {
         cluster.remove_member(leader, leader).expect("the removal succeeds");
         assert!(cluster.wait_for_exit(leader).success());
     });
+}
+
+/// Starts four members, and restarts the one with the highest ID with `election_timeout_ms`.
+/// Returns the cluster and that member, which a leader would choose among equal followers.
+fn start_with_slow_member(name: &'static str, election_timeout_ms: u64) -> (ProcessCluster, usize) {
+    let spec = ClusterSpec::unmixed(name, EtcdKind::Mainstay, 4);
+    let mut cluster = spec.flag("--strict-reconfig-check=false").start();
+    cluster.wait_for_cluster_version();
+
+    let slow_member = (0..4).max_by_key(|member| cluster.nodes[*member].id).expect("a member");
+    cluster.stop(slow_member);
+    cluster.spawn(slow_member, &[format!("--election-timeout={election_timeout_ms}")]);
+    cluster.wait_all_healthy();
+    (cluster, slow_member)
+}
+
+#[test]
+fn removing_leader_never_elects_member_with_long_election_timeout() {
+    for is_asked in [true, false] {
+        let (mut cluster, slow_member) = start_with_slow_member("weak-successor", 50_000);
+        let leader = cluster.wait_for_leader();
+
+        let via_member = if is_asked { slow_member } else { leader };
+        cluster.remove_member(via_member, leader).expect("the removal succeeds");
+        assert!(cluster.wait_for_exit(leader).success());
+
+        assert_ne!(cluster.wait_for_leader(), slow_member);
+        let log = cluster.nodes[via_member].log();
+        assert!(log.contains("leadership transfer starting"), "{log}");
+    }
+}
+
+#[test]
+fn removing_dead_leader_does_not_depose_its_successor() {
+    // This member is a suitable successor, but slow enough to lose the election.
+    let (mut cluster, slow_member) = start_with_slow_member("dead-leader", 1_900);
+    cluster.move_leader((slow_member + 1) % 4);
+    let leader = cluster.wait_for_leader();
+
+    cluster.nodes[leader].pause();
+    cluster.remove_member(slow_member, leader).expect("the removal succeeds");
+
+    let log = cluster.nodes[slow_member].log();
+    assert!(!log.contains("leadership transfer starting"), "{log}");
 }

@@ -29,6 +29,8 @@ use crate::threads::stop::StopReason;
 /// The longest time for which a leadership transfer delays a shutdown or removal. etcdctl waits
 /// for 5 seconds.
 const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_secs(3);
+/// etcd's default for `--election-timeout`.
+const ELECTION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 /// How long a leader waits to learn which followers can store an entry.
 const SUCCESSOR_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -267,20 +269,61 @@ impl MemberHandle {
         TRANSFER_TIMEOUT_MAX.min(2 * self.shared.options.election_timeout)
     }
 
-    /// Moves the leadership away from `leader`, which may run upstream etcd.
+    /// Moves the leadership away from `leader`, which may run upstream etcd. Does nothing if no
+    /// voter is known to be a suitable successor.
     async fn replace_leader(&self, leader: MemberId) -> Result<(), RequestError> {
         let local_id = self.shared.identity.member;
         if leader == local_id {
-            self.transfer_leadership().await?;
+            self.transfer_leadership_to_one_of(self.likely_successors(leader)).await?;
             // An upstream leader discards membership changes until it has applied the entries of
             // earlier terms, which it may first have to commit.
             self.read_barrier().await?;
             return Ok(());
         }
 
-        // Catch up first, because writes wait during the transfer.
+        // Catch up first, because writes wait during the transfer. If `leader` has died, this also
+        // waits for the election.
         self.read_barrier().await?;
-        self.move_leader(local_id).await
+        if self.raft_status().leader != leader {
+            return Ok(());
+        }
+
+        let connected_members = self.connected_members(Duration::ZERO);
+        let mut successors = self.likely_successors(leader);
+        successors.retain(|id| connected_members.contains(id));
+        // Only the local member is known to have caught up.
+        match successors.into_iter().max_by_key(|id| *id == local_id) {
+            Some(successor) => self.move_leader(successor).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the voters that are known to have a chance in an election without `leader`.
+    ///
+    /// Operators keep a weak member from leading by giving it a long election timeout (etcd#7566).
+    /// An upstream member campaigns within twice its timeout, so one with a longer timeout never
+    /// gets ahead of it. A member that reports no timeout may be the weak one, or have the default.
+    fn likely_successors(&self, leader: MemberId) -> Vec<MemberId> {
+        let mut voters = self.membership().voters();
+        voters.retain(|id| *id != leader);
+        if voters.len() <= 1 {
+            return voters;
+        }
+
+        let election_timeout_of = |id: &MemberId| {
+            if *id == self.shared.identity.member {
+                Some(self.shared.options.election_timeout)
+            } else {
+                self.transport().election_timeout_of(*id)
+            }
+        };
+        let timeouts =
+            voters.iter().map(|id| election_timeout_of(id).unwrap_or(ELECTION_TIMEOUT_DEFAULT));
+        let shortest_timeout = timeouts.min().expect("there are several voters");
+        voters.retain(|id| {
+            election_timeout_of(id).is_some_and(|timeout| timeout / 2 < shortest_timeout)
+        });
+        voters
     }
 
     /// Returns the replication progress of each member. The list is empty unless this is the
@@ -339,14 +382,20 @@ impl MemberHandle {
     }
 
     /// Transfers leadership to the connected voter with the longest log, in preparation for a
-    /// shutdown or removal. Does nothing if this member is not the leader or no other voter is
+    /// shutdown. Does nothing if this member is not the leader or no other voter is
     /// connected.
     ///
     /// # Errors
     /// Fails in the same cases as [`MemberHandle::move_leader`].
     pub async fn transfer_leadership(&self) -> Result<(), RequestError> {
+        self.transfer_leadership_to_one_of(self.membership().voters()).await
+    }
+
+    async fn transfer_leadership_to_one_of(
+        &self,
+        mut candidates: Vec<MemberId>,
+    ) -> Result<(), RequestError> {
         let local_id = self.shared.identity.member;
-        let mut candidates = self.membership().voters();
         candidates.retain(|id| *id != local_id && self.transport().connected_for(*id).is_some());
         if !self.is_leader() || candidates.is_empty() {
             return Ok(());

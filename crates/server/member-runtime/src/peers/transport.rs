@@ -59,6 +59,12 @@ pub trait Transport: Send + Sync + 'static {
     /// direction is down.
     fn connected_for(&self, member: MemberId) -> Option<Duration>;
 
+    /// Returns the election timeout of `member`, or `None` if it has not reported one. Upstream
+    /// members never do.
+    fn election_timeout_of(&self, _member: MemberId) -> Option<Duration> {
+        None
+    }
+
     /// Sends a non-Raft request to one of the member's peer URLs.
     fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse;
 
@@ -321,6 +327,10 @@ impl<T: Transport> Transport for Weak<T> {
 
     fn connected_for(&self, member: MemberId) -> Option<Duration> {
         upgrade(self).connected_for(member)
+    }
+
+    fn election_timeout_of(&self, member: MemberId) -> Option<Duration> {
+        upgrade(self).election_timeout_of(member)
     }
 
     fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {

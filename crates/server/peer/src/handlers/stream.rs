@@ -1,6 +1,7 @@
 //! GET `/raft/stream/KIND/FROM`: opens a stream that carries this member's messages to a peer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{Method, Request, Response, StatusCode};
 use mainstay_connections::RaftBody;
@@ -79,6 +80,9 @@ fn attach_stream<B>(
         );
         return Err(reject(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
+
+    let election_timeout_ms = header_str(request.headers(), &headers::ELECTION_TIMEOUT).parse();
+    *peer.election_timeout.lock() = election_timeout_ms.ok().map(Duration::from_millis);
 
     let body =
         StreamWriter::attach(Arc::clone(shared), peer, kind).ok_or_else(reject_unknown_sender)?;

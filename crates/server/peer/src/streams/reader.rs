@@ -18,8 +18,8 @@ use crate::codec::{
     AppendStreamDecoder, ChunkQueue, MessageStreamDecoder, PeerProtocolError, PeerStreamItem,
 };
 use crate::headers::{
-    CLUSTER_ID, CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MEMBER_REMOVED, RAFT_TO, SERVER_VERSION,
-    header_str, header_value,
+    CLUSTER_ID, CLUSTER_ID_MISMATCH, ELECTION_TIMEOUT, INCOMPATIBLE_VERSION, MEMBER_REMOVED,
+    RAFT_TO, SERVER_VERSION, header_str, header_value,
 };
 use crate::peer::Peer;
 use crate::requests::client::{Connection, RequestBody, read_response, to_io_error};
@@ -161,6 +161,8 @@ async fn open_stream(
     let mut request =
         Peer::build_request(shared, &origin, Method::GET, &path, RequestBody::empty());
     request.headers_mut().insert(RAFT_TO, header_value(peer.id));
+    let election_timeout_ms = shared.options.election_timeout.as_millis();
+    request.headers_mut().insert(ELECTION_TIMEOUT, header_value(election_timeout_ms));
 
     let request_future = async {
         let mut connection = shared.dialer.connect(&origin).await?;

@@ -105,6 +105,10 @@ impl Transport for TestTransport {
         connection_ages.into_iter().flatten().min()
     }
 
+    fn election_timeout_of(&self, member: MemberId) -> Option<Duration> {
+        Some(self.network.reachable_handle(self.local_id, member)?.options().election_timeout)
+    }
+
     fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let peer =
