@@ -130,7 +130,7 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
 
     /// Returns the timeout of a request to a running member (etcd's `ReqTimeout`).
     pub(crate) fn request_timeout(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.config.election_timeout
+        self.config.request_timeout()
     }
 
     pub(crate) fn check_local_member_listed(&self, list: &InitialCluster) -> Result<(), Error> {

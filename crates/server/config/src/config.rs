@@ -164,6 +164,13 @@ pub struct Config {
     pub all_defaults: bool,
 }
 
+impl Config {
+    /// Returns the time after which a member gives up on a request (semantics 10.3).
+    pub fn request_timeout(&self) -> Duration {
+        Duration::from_secs(5) + 2 * self.election_timeout
+    }
+}
+
 /// Value of `--initial-cluster-state`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterState {

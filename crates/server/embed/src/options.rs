@@ -144,6 +144,7 @@ pub(crate) fn server_config(
         enable_v2: config.enable_v2,
         extensive_metrics: config.metrics_extensive,
         features: feature_gate_statuses(config),
+        response_grace_period: config.request_timeout(),
         ..ServerConfig::new(Arc::clone(budget))
     }
 }

@@ -15,9 +15,10 @@ use tokio::runtime::Runtime;
 
 use crate::{descriptors, memory};
 
-/// The deadline after which a shutdown exits unconditionally. It leaves enough time for large
-/// responses and the archive, and is shorter than the kubelet's grace period.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a shutdown may take in addition to the request timeout, which it gives to large
+/// responses. This leaves time for the archive. By default, the sum is 20 seconds, and thus shorter
+/// than the kubelet's grace period.
+const SHUTDOWN_MARGIN: Duration = Duration::from_secs(13);
 /// How long the process then waits for its last log line to be written.
 const LAST_LOG_LINE_TIMEOUT: Duration = Duration::from_millis(800);
 
@@ -42,7 +43,7 @@ pub(crate) fn run(
     runtime.block_on(async {
         tokio::select! {
             signal = signals.recv() => stop_on_signal(etcd, config, signal).await,
-            cause = etcd.stopped() => finish_stopping(etcd, cause).await,
+            cause = etcd.stopped() => finish_stopping(etcd, config, cause).await,
         }
     })
 }
@@ -77,29 +78,30 @@ fn start(
 async fn stop_on_signal(etcd: Etcd, config: &Config, signal: i32) -> anyhow::Result<()> {
     // These are Go's names for SIGINT and SIGTERM.
     let signal_name = if signal == SIGINT { "interrupt" } else { "terminated" };
-    start_shutdown_watchdog(1, signal_name.to_owned());
+    start_shutdown_watchdog(config, 1, signal_name.to_owned());
     shutdown_before_exit(etcd, Some(signal_name)).await;
 
     log_shutdown(config, "closed etcd server");
     Ok(exit_with_signal(signal)?)
 }
 
-async fn finish_stopping(etcd: Etcd, cause: StopCause) -> anyhow::Result<()> {
-    start_shutdown_watchdog(exit_code_for_stop(&cause), cause.to_string());
+async fn finish_stopping(etcd: Etcd, config: &Config, cause: StopCause) -> anyhow::Result<()> {
+    start_shutdown_watchdog(config, exit_code_for_stop(&cause), cause.to_string());
     shutdown_before_exit(etcd, None).await;
 
     // As in etcd, a removed member exits with 0, so that supervisors do not restart it.
     if cause == StopCause::Removed { Ok(()) } else { Err(cause.into()) }
 }
 
-/// Starts a thread that exits the process after [`SHUTDOWN_TIMEOUT`], which is as safe as a crash.
+/// Starts a thread that exits the process if the shutdown hangs, which is as safe as a crash.
 /// Otherwise, a member waiting for a stuck thread could stay leader forever and expire no leases.
-fn start_shutdown_watchdog(exit_code: u8, cause: String) {
+fn start_shutdown_watchdog(config: &Config, exit_code: u8, cause: String) {
+    let timeout = config.request_timeout() + SHUTDOWN_MARGIN;
     let log_timeout = move || {
         tracing::error!(cause, "a thread or the disk is delaying the shutdown; exiting now")
     };
     let exit_after_timeout = move || {
-        std::thread::sleep(SHUTDOWN_TIMEOUT);
+        std::thread::sleep(timeout);
         // Log from another thread, because the logger may be stuck as well.
         let _ = threads::spawn("shutdown", log_timeout);
         std::thread::sleep(LAST_LOG_LINE_TIMEOUT);

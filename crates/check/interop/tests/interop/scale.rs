@@ -735,3 +735,24 @@ async fn startup_ignores_index_checkpoint_after_upstream_modified_database() {
     assert!(member.log().contains("ignoring the key index checkpoint"), "{}", member.log());
     assert!(read_keys_and_leased_count(&member, lease).await == expected_state);
 }
+
+#[tokio::test]
+async fn shutdown_waits_longer_for_large_response_with_longer_election_timeout() {
+    let directory = TestDirectory::new("shutdown-grace");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.flag("--election-timeout=2000").run();
+    let client = Client::connect(&member.endpoint(), &long_timeouts::options()).await;
+    let client = client.expect("the client connects");
+    let put =
+        pb::PutRequest { key: "k".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
+    client.kv().put(put).await.expect("the put succeeds");
+
+    let request = all_keys_request().encode_to_vec();
+    let mut calls = start_grpc_calls(&member.endpoint(), "KV/Range", &request, 8).await;
+    let _unread_response = calls.remove(0).await.expect("the response begins");
+
+    let start = std::time::Instant::now();
+    tokio::task::spawn_blocking(|| member.stop()).await.expect("the member stops");
+    // The request timeout is five seconds plus two election timeouts.
+    assert!(start.elapsed().as_secs() >= 9, "{:?}", start.elapsed());
+}

@@ -72,6 +72,8 @@ pub struct ServerConfig {
     pub header_timeout: Duration,
     /// Time limit for discarding the unread part of an HTTP/1 request body.
     pub drain_timeout: Duration,
+    /// How long a shutdown waits for large responses. Upstream waits for its request timeout.
+    pub response_grace_period: Duration,
     /// How long a connection may hold memory without making progress while others wait for it. Also
     /// the minimum age at which an untrusted connection is closed to admit a new one.
     pub stall_timeout: Duration,
@@ -123,6 +125,7 @@ impl ServerConfig {
             handshake_timeout: limits.get_duration(Limit::HandshakeSeconds),
             header_timeout: limits.get_duration(Limit::HeaderSeconds),
             drain_timeout: DRAIN_TIMEOUT,
+            response_grace_period: Duration::from_secs(7),
             stall_timeout: limits.get_duration(Limit::StallSeconds),
             access: HttpAccessPolicy::default(),
             enable_gateway: true,
@@ -358,6 +361,7 @@ impl ApiServer {
         let running_server = RunningServer {
             shutdown_trigger,
             drain_timeout,
+            response_grace_period: self.config.response_grace_period,
             budget: Arc::clone(&self.config.budget),
             threads,
             local_shards: Vec::new(),
@@ -544,14 +548,11 @@ fn audit_refusal_hook(audit_log: AuditLog) -> CertRejectionHook {
     })
 }
 
-/// Grace period for large responses during shutdown. Equals upstream's `ReqTimeout` with the
-/// default election timeout.
-const LARGE_RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
-
 /// A running server. Dropping it does not stop the server. Use [`RunningServer::shutdown`].
 pub struct RunningServer {
     shutdown_trigger: ShutdownTrigger,
     drain_timeout: watch::Sender<Duration>,
+    response_grace_period: Duration,
     budget: Arc<MemoryBudget>,
     threads: Vec<JoinHandle<()>>,
     /// One channel per shard started by [`ApiServer::serve_on`]. Each closes when its shard exits.
@@ -563,10 +564,10 @@ pub struct RunningServer {
 impl RunningServer {
     /// Stops accepting connections, terminates streaming calls, and gives unary calls up to
     /// `grace_period` to finish. If large responses are in flight, the grace period is at least
-    /// seven seconds, which matches upstream. Blocks until every connection is closed.
+    /// [`ServerConfig::response_grace_period`]. Blocks until every connection is closed.
     pub fn shutdown(self, mut grace_period: Duration) {
         if self.budget.used_bytes(MemoryAccount::Responses) > 0 {
-            grace_period = grace_period.max(LARGE_RESPONSE_DRAIN_TIMEOUT);
+            grace_period = grace_period.max(self.response_grace_period);
         }
 
         // Sending fails only if the shards have already exited.
