@@ -388,7 +388,10 @@ async fn detect_protocol(
     };
     let Ok(peek_result) = tokio::time::timeout(timeout, RewindStream::peek_protocol(socket)).await
     else {
-        admission.client().record_refusal(timeout_limit);
+        // The peer listeners have a fixed timeout, which no flag could raise.
+        if listener.kind != ListenerKind::Peer || !allows_plaintext {
+            admission.client().record_refusal(timeout_limit);
+        }
         return Ok(None);
     };
     // A client that resets the connection without sending anything was only probing the port.
