@@ -11,7 +11,7 @@ use mainstay_testing::http2::{
     SETTINGS, WINDOW_UPDATE, encode_frame,
 };
 use mainstay_types::limits::HEADER_BYTES_MAX;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::auth::{enable_auth, log_in};
@@ -186,9 +186,18 @@ fn trusted_connection_survives_burst_of_reset_calls() {
     });
 }
 
-fn config_with_max_connections(max: usize) -> ServerConfig {
+pub(super) fn config_with_max_connections(max: usize) -> ServerConfig {
     let stall_timeout = Duration::from_secs(1);
-    ServerConfig { max_connections: Some(max), shards: 1, stall_timeout, ..local_config() }
+    let header_timeout = 10 * TIMEOUT;
+    let max_connections = Some(max);
+    ServerConfig { max_connections, shards: 1, stall_timeout, header_timeout, ..local_config() }
+}
+
+/// Waits until the server closes `connection`. Only an eviction does so within [`TIMEOUT`].
+pub(super) async fn assert_evicted(connection: &mut (impl AsyncRead + Unpin)) {
+    // The server may also reset the connection, so the result of the read does not matter.
+    let result = tokio::time::timeout(TIMEOUT, connection.read_to_end(&mut Vec::new())).await;
+    assert!(result.is_ok(), "the connection stays open");
 }
 
 #[test]
@@ -213,12 +222,7 @@ fn silent_connections_are_evicted_at_connection_limit() {
         assert_eq!(response.expect("a silent connection is evicted").status, 200);
         assert_served(&good_client).await;
 
-        let mut byte = [0];
-        assert_eq!(
-            attackers[0].read(&mut byte).await.unwrap_or(0),
-            0,
-            "the oldest connection is closed"
-        );
+        assert_evicted(&mut attackers[0]).await;
     });
 }
 
@@ -246,6 +250,7 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
 
             let client = GrpcClient::connect(&member.address()).await;
             log_in(&client, "root").await;
+            assert_evicted(&mut attackers[0]).await;
         });
     }
 }
@@ -261,17 +266,21 @@ fn health_check_with_forged_token_does_not_protect_connection_from_eviction() {
 
         let mut attackers = Vec::new();
         for _ in 0..5 {
-            let client = GrpcClient::connect(&member.address()).await;
+            let (client, connection) =
+                GrpcClient::connect_with(&member.address(), &Default::default()).await;
             let mut health_check = client.request("/grpc.health.v1.Health/Check");
             health_check.headers_mut().insert("token", http::HeaderValue::from_static("x"));
             assert_eq!(
                 client.send(health_check, super::client::grpc_frame(&[])).await.code,
                 Some(0)
             );
-            attackers.push(client);
+            attackers.push((client, connection));
         }
 
         log_in(&GrpcClient::connect(&member.address()).await, "root").await;
+        let (_, oldest_connection) = &mut attackers[0];
+        let result = tokio::time::timeout(TIMEOUT, oldest_connection).await;
+        assert!(result.is_ok(), "the oldest connection stays open");
     });
 }
 

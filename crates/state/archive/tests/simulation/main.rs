@@ -29,6 +29,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 fn run_random_events(sim: &mut ArchiveSimulation, may_lose_wal: bool, may_fork: bool) {
     sim.store.lock().fault_one_in = [0, 3, 20][sim.rng.below(3) as usize];
     for _ in 0..600 {
+        // A recorded time must identify its cluster.
+        sim.clock.advance(Duration::from_millis(1));
         let cluster = sim.rng.below(sim.clusters.len() as u64) as usize;
         let node_index = sim.rng.below(sim.clusters[cluster].nodes.len() as u64) as usize;
         let member = Arc::clone(&sim.clusters[cluster].nodes[node_index].member);
@@ -103,15 +105,17 @@ fn check_replayed_states(sim: &mut ArchiveSimulation) {
                 *matching_clusters.first().expect("one history contains all replayed states");
             let cluster = &sim.clusters[cluster_index];
 
-            // The state must include every entry that some cluster committed before
-            // `complete_until`. That cluster may have written only the start of the timeline,
-            // which it shares with the fork that continued it.
+            // The state must include every entry that was committed before `complete_until` by
+            // the cluster that recorded this time. That cluster may have written only the start of
+            // the timeline, which it shares with the fork that continued it.
             let complete_until = replay.checkpoint().complete_until;
-            let replayed_entries = cluster.log.lock()[..index as usize].to_vec();
-            assert!(sim.clusters.iter().any(|writer| {
-                let count = writer.commit_times.partition_point(|time| *time < complete_until);
-                replayed_entries.starts_with(&writer.log.lock()[..count])
-            }));
+            if complete_until > 0 {
+                let recorder = sim.clusters.iter().find(|other| other.has_recorded(complete_until));
+                let recorder = recorder.expect("a member has recorded the time");
+                let count = recorder.commit_times.partition_point(|time| *time < complete_until);
+                let required_entries = recorder.log.lock()[..count].to_vec();
+                assert!(cluster.log.lock()[..index as usize].starts_with(&required_entries));
+            }
 
             match target {
                 ReplayTarget::Time(time) => {

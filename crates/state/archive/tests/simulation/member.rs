@@ -1,5 +1,6 @@
 //! A member with the production WAL and state machine. The simulation stands in for Raft.
 
+use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::path::Path;
 use std::sync::Arc;
@@ -52,6 +53,8 @@ pub(crate) struct MemberState {
     written_count: usize,
     checkpoints: Vec<ArchiveCheckpoint>,
     pub(crate) latest_checkpoint: ArchiveCheckpoint,
+    /// The times at which the member had applied all committed entries, in Unix milliseconds.
+    pub(crate) complete_times: BTreeSet<u64>,
     pub(crate) is_partitioned: bool,
     /// Plants a bug: every read of the WAL omits its first entry.
     pub(crate) omits_first_entry: bool,
@@ -85,6 +88,7 @@ impl SimMember {
             written_count: 0,
             checkpoints: Vec::new(),
             latest_checkpoint: ArchiveCheckpoint::default(),
+            complete_times: BTreeSet::new(),
             is_partitioned: false,
             omits_first_entry: false,
         });
@@ -109,7 +113,9 @@ impl SimMember {
             state.latest_checkpoint =
                 ArchiveCheckpoint { index: entry.index.0, revision, time, complete_until: 0 };
         }
-        state.latest_checkpoint.complete_until = self.clock.wall().as_millis() as u64;
+        let now_ms = self.clock.wall().as_millis() as u64;
+        state.latest_checkpoint.complete_until = now_ms;
+        state.complete_times.insert(now_ms);
     }
 
     /// Writes the committed entries to the WAL, followed by entries that will never commit. The

@@ -35,6 +35,13 @@ pub(crate) struct SimCluster {
     term: u64,
 }
 
+impl SimCluster {
+    /// Returns whether a member found its state complete at `time`, in Unix milliseconds.
+    pub(crate) fn has_recorded(&self, time: u64) -> bool {
+        self.nodes.iter().any(|node| node.member.state.lock().complete_times.contains(&time))
+    }
+}
+
 pub(crate) struct ArchiveSimulation {
     pub(crate) rng: SimRng,
     pub(crate) clock: Arc<SimClock>,
@@ -211,6 +218,10 @@ impl ArchiveSimulation {
         for _ in 0..steps {
             self.clock.advance(step_duration);
             for cluster in 0..self.clusters.len() {
+                if cluster > 0 {
+                    // A recorded time must identify its cluster.
+                    self.clock.advance(Duration::from_millis(1));
+                }
                 for node_index in 0..self.clusters[cluster].nodes.len() {
                     let member = &self.clusters[cluster].nodes[node_index].member;
                     member.state.lock().is_partitioned = false;

@@ -108,12 +108,14 @@ async fn put_concurrently(
     puts.join_all().await.into_iter().flatten().collect()
 }
 
-fn assert_refused_or_disconnected(errors: &[tonic::Status]) {
+/// Returns the number of errors, each of which must be a refusal or a closed connection.
+fn count_refusals(errors: &[tonic::Status]) -> usize {
     for error in errors {
         // Only an error of the connection has a source.
         let is_disconnected = std::error::Error::source(error).is_some();
         assert!(is_disconnected || error.code() == tonic::Code::ResourceExhausted, "{error:?}");
     }
+    errors.len()
 }
 
 async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
@@ -138,8 +140,9 @@ async fn send_incomplete_requests_until_closed(endpoint: &str) {
 }
 
 /// Runs one client. If it reads its responses, they must be complete despite the memory limit.
+/// Returns the number of its puts that failed, which only an excessive workload may have.
 #[expect(clippy::too_many_lines, reason = "one match arm per workload")]
-async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
+async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     let client = connect(&endpoint).await;
     let count_keys = async |request| {
         client.kv().range(request).await.expect("the range succeeds").into_inner().kvs.len()
@@ -159,11 +162,11 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
         }
         HeavyWorkload::ExcessiveWriters => {
             let request = put_request("big".into(), 1_000_000, false);
-            assert_refused_or_disconnected(&put_concurrently(&client, 125, request).await);
+            return count_refusals(&put_concurrently(&client, 125, request).await);
         }
         HeavyWorkload::ExcessivePreviousValues => {
             let request = put_request("big".into(), 500_000, true);
-            assert_refused_or_disconnected(&put_concurrently(&client, 10, request).await);
+            return count_refusals(&put_concurrently(&client, 10, request).await);
         }
         HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
@@ -226,6 +229,7 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
             send_without_reading(&endpoint, "Watch/Watch", Vec::new(), 10 * key_count()).await
         }
     }
+    0
 }
 
 /// Writes and reads a small value until `is_done` is set. Returns the longest time that one write
@@ -248,22 +252,37 @@ async fn run_light_client(endpoint: String, is_done: Arc<AtomicBool>) -> Duratio
     max_latency
 }
 
+/// What the clients of one mix experienced.
+#[derive(Debug)]
+struct MixOutcome {
+    light_client_latency: Duration,
+    failed_puts: usize,
+}
+
 /// Runs each mix, and asserts that no member exceeds its memory limit. A mix lists workloads that
-/// run concurrently, each with its number of clients.
-fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]) {
+/// run concurrently, each with its number of clients. A soak test runs all mixes twice.
+fn run_workload_mixes(
+    member_count: usize,
+    mixes: &[Vec<(HeavyWorkload, usize)>],
+) -> Vec<MixOutcome> {
     let spec = ClusterSpec::new("heavy-clients", &vec![EtcdKind::Mainstay; member_count]);
+    let mut outcomes = Vec::new();
     if mainstay_testing::is_soak() {
-        run_mixes_on_cluster(spec.clone(), mixes);
+        outcomes.extend(run_mixes_on_cluster(spec.clone(), mixes));
     }
 
     let directory = TestDirectory::new("heavy-clients-preload");
     let env_vars = vec![("LD_PRELOAD".to_owned(), preload_for_16_shards(&directory))];
     let binary = Some(development_binary("etcd"));
-    run_mixes_on_cluster(ClusterSpec { binary, env_vars, ..spec }, mixes);
+    outcomes.extend(run_mixes_on_cluster(ClusterSpec { binary, env_vars, ..spec }, mixes));
+    outcomes
 }
 
 #[expect(clippy::print_stdout, reason = "a soak test reports its measurements")]
-fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]) {
+fn run_mixes_on_cluster(
+    spec: ClusterSpec,
+    mixes: &[Vec<(HeavyWorkload, usize)>],
+) -> Vec<MixOutcome> {
     let cluster = spec
         .flag("--quota-backend-bytes=-1")
         // The request timeout grows with this, and must outlast a queue of 100 MB on a slow disk.
@@ -281,6 +300,7 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
     }
 
     let pids = cluster.nodes.iter().map(|node| node.pid().expect("the member is running"));
+    let mut outcomes = Vec::new();
     for mix in mixes {
         println!("{mix:?}");
         let is_done = Arc::new(AtomicBool::new(false));
@@ -293,14 +313,21 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
         let clients = workloads
             .zip(endpoints.iter().cycle())
             .map(|(workload, endpoint)| run_heavy_client(workload, endpoint.clone()));
-        runtime.block_on(async { clients.collect::<JoinSet<_>>().join_all().await });
+        let failure_counts =
+            runtime.block_on(async { clients.collect::<JoinSet<_>>().join_all().await });
 
         is_done.store(true, Ordering::Relaxed);
-        let max_latency = runtime.block_on(light_client).expect("the light client is served");
+        let outcome = MixOutcome {
+            light_client_latency: runtime
+                .block_on(light_client)
+                .expect("the light client is served"),
+            failed_puts: failure_counts.into_iter().sum(),
+        };
 
         let peak_mib = pids.clone().map(peak_anonymous_mib).max();
         let duration = start_time.elapsed();
-        println!("took {duration:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB");
+        println!("took {duration:.1?}, peak {peak_mib:?} MiB, {outcome:.1?}");
+        outcomes.push(outcome);
         assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
         for pid in pids.clone() {
             reset_peak_rss(pid);
@@ -317,6 +344,7 @@ fn run_mixes_on_cluster(spec: ClusterSpec, mixes: &[Vec<(HeavyWorkload, usize)>]
             .into_iter()
             .all(is_account_empty)
     });
+    outcomes
 }
 
 #[test]
@@ -334,11 +362,21 @@ fn connection_whose_incomplete_requests_exceed_memory_limit_is_closed() {
 
 #[test]
 #[ignore = "soak: sends 3 GB"]
-fn soak_interleaved_puts_that_exceed_memory_limit_do_not_affect_light_client() {
+fn soak_puts_that_exceed_memory_limit_mostly_succeed_and_light_client_meets_default_timeout() {
+    // The request timeout of a member with default flags.
+    const LATENCY_MAX: Duration = Duration::from_secs(7);
+    const PUT_COUNTS: [usize; 3] = [3 * 125, 60 * 10, 96 * 8];
+
     let excessive_writers = vec![(HeavyWorkload::ExcessiveWriters, 3)];
     let excessive_previous_values = vec![(HeavyWorkload::ExcessivePreviousValues, 60)];
     let ordinary_writers = vec![(HeavyWorkload::Writers, 96), (HeavyWorkload::Lists, 6)];
-    run_workload_mixes(1, &[excessive_writers, excessive_previous_values, ordinary_writers]);
+    let mixes = [excessive_writers, excessive_previous_values, ordinary_writers];
+
+    let outcomes = run_workload_mixes(1, &mixes);
+    for (outcome, put_count) in outcomes.iter().zip(PUT_COUNTS.iter().cycle()) {
+        assert!(outcome.light_client_latency < LATENCY_MAX, "{outcomes:?}");
+        assert!(outcome.failed_puts < put_count / 2, "{outcomes:?}");
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::*;
 use crate::tests::client::wait_until;
+use crate::tests::hostile::{assert_evicted, config_with_max_connections};
 use crate::tests::member::{TestMember, host_port};
 
 /// Sets the parameters of a client certificate.
@@ -395,9 +396,7 @@ fn anonymous_tls_connections_are_evicted_at_connection_limit() {
     let server = TestMember::start_with(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
-        max_connections: Some(4),
-        shards: 1,
-        ..ServerConfig::default()
+        ..config_with_max_connections(4)
     });
 
     run(async {
@@ -408,6 +407,7 @@ fn anonymous_tls_connections_are_evicted_at_connection_limit() {
             stream.write_all(b"GET /").await.expect("sent");
             connections.push(stream);
         }
+        assert_evicted(&mut connections[0]).await;
     });
 
     std::fs::remove_dir_all(&dir).expect("removed");
