@@ -40,6 +40,11 @@ fn open_stream(member: &StandaloneMember, path: &str, body: &str) -> TcpStream {
     socket
 }
 
+fn wait_for_watcher_count(member: &StandaloneMember, count: usize) {
+    let sample = format!("\netcd_debugging_mvcc_watcher_total {count}\n");
+    until(&sample, || member.http_get("/metrics").is_ok_and(|metrics| metrics.contains(&sample)));
+}
+
 /// Masks or removes the fields that differ between members.
 fn normalize_json(value: &mut Value) {
     match value {
@@ -352,10 +357,14 @@ fn check_observed_leaders(kind: EtcdKind) {
     });
     wait_for_value("Mw==");
 
-    // A candidate that disconnects leaves the election.
+    drop(observer);
+    wait_for_watcher_count(&member, 0);
+
+    // A candidate leaves the election if it disconnects while it waits. Its key appears earlier.
     let waiter_socket =
         open_stream(&member, "/v3/election/campaign", r#"{"name":"ZQ==","lease":"16"}"#);
-    until("the former leader campaigns again", || list_keys_from(&member, "e/").len() == 2);
+    wait_for_watcher_count(&member, 1);
+    assert_eq!(list_keys_from(&member, "e/").len(), 2);
     drop(waiter_socket);
     until("the disconnected client's key is deleted", || {
         list_keys_from(&member, "e/") == ["ZS8xMQ=="]
