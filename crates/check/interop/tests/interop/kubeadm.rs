@@ -24,7 +24,7 @@ pub(crate) fn to_string_lossy(bytes: &[u8]) -> String {
 }
 
 /// Writes `ca.crt`, and a certificate with its key for each name.
-fn write_certificates(directory: &Path, names: &[&str]) {
+pub(crate) fn write_certificates(directory: &Path, names: &[&str]) {
     fs::create_dir_all(directory).expect("create the directory");
     let ca = TestCa::named("etcd-ca");
     replace_file(directory, "ca.crt", ca.pem());

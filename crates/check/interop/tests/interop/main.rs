@@ -42,6 +42,7 @@ mod kubeadm;
 mod leadership_transfer;
 mod log_texts;
 mod long_run;
+mod managers;
 mod member_state;
 mod memory;
 mod mixed;
