@@ -22,6 +22,7 @@ requirements:
   root: '[ "$EUID" = 0 ]'
   Debian: test -e /etc/debian_version
   Go: command -v go
+  Python: python3 -c "import ensurepip"
   micromamba: command -v micromamba
   curl and iproute2: command -v curl && command -v ip
   cargo-nextest: . .ci/require && require_tools cargo-nextest
@@ -32,7 +33,7 @@ requirements:
 sections:
   - title: Upstream's suites
     text: |
-      etcd's and Kubernetes' own tests, with [a few expected failures](upstream-suites.md#results). Only `e2e` and `common` run without a driver of ours. etcd's suites need failpoints, which the shipped `etcd` lacks, so it is built once more with them.
+      etcd's, Kubernetes' and OpenStack's own tests, with [a few expected failures](upstream-suites.md#results). `robustness`, `kubernetes-storage` and `kubernetes-apiserver` need a driver of ours. etcd's suites need failpoints, which the shipped `etcd` lacks, so it is built once more with them. The last three rows test a debug build.
     checks:
       - name: upstream-e2e
         claim: etcd's tests of flags, tools, upgrades and downgrades pass
@@ -59,6 +60,21 @@ sections:
         command: .ci/shipped .ci/upstream kubernetes-apiserver
         needs: *go
         work: {lists: '(\d+) lists matched'}
+      - name: upstream-crds
+        claim: Kubernetes' integration tests of custom resources pass
+        command: .ci/upstream kubernetes-crds
+        needs: *go
+        work: *suite
+      - name: upstream-conversion
+        claim: So do those of their conversion between versions
+        command: .ci/upstream kubernetes-conversion
+        needs: *go
+        work: *suite
+      - name: upstream-openstack
+        claim: The tests of OpenStack's etcd3gw and tooz pass through the JSON gateway
+        command: .ci/upstream openstack
+        needs: [root, Go, Python, curl and iproute2]
+        work: *suite
 
   - title: Simulation and models
     text: |
@@ -70,7 +86,7 @@ sections:
         work: {seeds: '^(\d+) seeds in '}
       - name: planted-bugs
         claim: The simulator finds every [planted bug](../../crates/check/sim/BUGS.md)
-        command: .ci/test basic simulation_catches_every_planted_bug --no-capture
+        command: .ci/test basic soak_simulation_catches_every_planted_bug --run-ignored all --no-capture
         needs: [cargo-nextest]
         work: {bugs: 'caught all (\d+) planted bugs'}
       - name: raft-model

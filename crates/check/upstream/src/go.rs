@@ -23,7 +23,9 @@ pub(crate) fn compile_suite(
         .find_map(|line| line.strip_prefix("etcd Version: "))
         .context("etcd --version printed no version")?;
 
-    let path = output_dir.join(format!("{}-{version}.test", suite.name));
+    // Kubernetes' tests expect Go's usual name, which their clients report to the API server.
+    let package_name = suite.package.rsplit('/').next().expect("a path has a last component");
+    let path = output_dir.join(suite.name).join(version).join(format!("{package_name}.test"));
     let mut command = compile_command(suite.module, &path);
     command.arg(format!("-tags={}", suite.tags));
     command.arg(format!("-ldflags=-w -X {VERSION_VARIABLE}={version}"));

@@ -1,4 +1,4 @@
-//! Runs the Go test suites of etcd and Kubernetes against the binaries in `MAINSTAY_OURS`, and
+//! Runs the test suites of etcd, Kubernetes and OpenStack against the binaries in `MAINSTAY_OURS`, and
 //! compares the results with the lists in `expected/`. `.ci/upstream` builds and starts it, and
 //! docs/development/upstream-suites.md describes its use.
 //!
@@ -8,6 +8,7 @@
 mod expected;
 mod go;
 mod pattern;
+mod python;
 mod report;
 mod run;
 mod sandbox;

@@ -14,9 +14,9 @@ use anyhow::{Context as _, ensure};
 use crate::expected::{self, Expectation};
 use crate::report::{SuiteReport, show_progress};
 use crate::sandbox::{Sandbox, SandboxFiles};
-use crate::suites::Suite;
+use crate::suites::{Language, Suite};
 use crate::transcript::{Transcript, VERBOSE_FLAG};
-use crate::{go, pattern, verdict};
+use crate::{go, pattern, python, verdict};
 
 /// The number of lines that are shown from the log of an unexpected result.
 const LOG_TAIL_LINES: usize = 40;
@@ -104,7 +104,10 @@ impl<'a> SuiteRunner<'a> {
             suite,
             is_quick: options.is_quick,
             expectations: expected::load(suite.name)?,
-            test_binary: go::compile_suite(suite, &binaries_dir.join("etcd"), output_dir)?,
+            test_binary: match suite.language {
+                Language::Go => go::compile_suite(suite, &binaries_dir.join("etcd"), output_dir)?,
+                Language::Python => python::install_suite(suite, output_dir)?,
+            },
             files: SandboxFiles { binaries, fixtures_dir: go::locate_fixtures()? },
             logs_dir,
         })
@@ -188,7 +191,7 @@ impl<'a> SuiteRunner<'a> {
     }
 
     fn command(&self, sandbox: &Sandbox) -> Command {
-        let mut command = sandbox.command(&self.test_binary, self.suite.timeout);
+        let mut command = sandbox.command(&self.test_binary, self.suite);
         if self.is_quick {
             command.env_remove("MAINSTAY_SOAK");
         } else {

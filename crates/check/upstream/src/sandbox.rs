@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use crate::pattern;
+use crate::suites::Suite;
 
 /// The variables that tests inherit. Others could redirect clients to a proxy, and etcd's tests
 /// write their whole environment to the log.
@@ -16,6 +17,13 @@ const INHERITED_VARIABLES: &[&str] =
 
 /// The first process of the PID namespace. `exit` keeps the shell alive to reap orphans.
 const INIT_SCRIPT: &str = r#"ip link set lo up && "$@"; exit"#;
+
+/// Starts a member, and runs its arguments once that is healthy.
+const MEMBER_SCRIPT: &str = r#"
+    "$MAINSTAY_OURS/etcd" --data-dir "$TMPDIR/member.etcd" 2>"$RESULTS_DIR/member.log" &
+    until curl --silent --fail --output /dev/null http://127.0.0.1:2379/health; do sleep 0.1; done
+    exec "$@"
+"#;
 
 /// How long a test binary may take to print its stacks after a timeout.
 const KILL_DELAY: Duration = Duration::from_secs(30);
@@ -49,12 +57,16 @@ impl Sandbox {
 
     /// Returns a command that runs a Go test binary in new network and PID namespaces. When it
     /// exits, the kernel kills every process that it started.
-    pub(crate) fn command(&self, test_binary: &Path, timeout: Duration) -> Command {
+    pub(crate) fn command(&self, test_binary: &Path, suite: &Suite) -> Command {
+        let timeout = suite.timeout;
         let kill_seconds = (timeout + KILL_DELAY).as_secs().to_string();
         let mut command = Command::new("unshare");
         command.args(["--net", "--pid", "--mount-proc", "--kill-child"]);
         command.args(["sh", "-c", INIT_SCRIPT, "sh"]);
         command.args(["timeout", "--foreground", "--signal=KILL", &kill_seconds]);
+        if suite.needs_member {
+            command.args(["sh", "-c", MEMBER_SCRIPT, "sh"]);
+        }
         command.arg(test_binary).arg(format!("-test.timeout={}s", timeout.as_secs()));
         command.current_dir(self.root.join("tests/suite")).stdin(Stdio::null());
 

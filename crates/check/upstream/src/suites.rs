@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-/// A Go test package, and how to run it. Its expected results are in `expected/NAME.txt`.
+/// A package of tests, and how to run it. Its expected results are in `expected/NAME.txt`.
 ///
 /// A *unit* is a test or subtest that runs in its own process. In the patterns that select units,
 /// `*` matches any text.
 pub(crate) struct Suite {
     pub(crate) name: &'static str,
-    /// The directory of the Go module, relative to the repository.
+    pub(crate) language: Language,
+    /// The directory of the Go module or of Python's `requirements.txt`, relative to the repository.
     pub(crate) module: &'static str,
-    /// An import path, or a directory of the module such as `./driver`.
+    /// An import path, or a directory of the module such as `./driver`. For Python, the names
+    /// of the test modules, separated by commas.
     pub(crate) package: &'static str,
     /// Go build tags, separated by commas.
     pub(crate) tags: &'static str,
@@ -21,6 +23,8 @@ pub(crate) struct Suite {
     pub(crate) concurrency: usize,
     /// The time limit of one unit.
     pub(crate) timeout: Duration,
+    /// Whether the tests expect a running member at the default address.
+    pub(crate) needs_member: bool,
     /// Whether a full run provides etcd's previous minor release.
     pub(crate) needs_previous_release: bool,
     /// The units that need an idle machine.
@@ -30,7 +34,13 @@ pub(crate) struct Suite {
     pub(crate) variables: &'static [UnitVariable],
 }
 
-/// An environment variable that configures the members of some units.
+#[derive(Clone, Copy)]
+pub(crate) enum Language {
+    Go,
+    Python,
+}
+
+/// An environment variable that configures some units or their members.
 pub(crate) struct UnitVariable {
     pub(crate) units: &'static [&'static str],
     pub(crate) name: &'static str,
@@ -44,17 +54,22 @@ pub(crate) const PREVIOUS_MODULE: &str = "crates/check/interop/go-member/v36";
 
 const DEFAULTS: Suite = Suite {
     name: "",
+    language: Language::Go,
     module: CURRENT_MODULE,
     package: "",
     tags: "",
     list_flag: "-test.list=^Test",
     concurrency: 1,
     timeout: Duration::from_mins(10),
+    needs_member: false,
     needs_previous_release: false,
     alone: &[],
     quick: &["*"],
     variables: &[],
 };
+
+/// The settings of a suite that connects to a running member, and that CI has no time for.
+const CLIENT_DEFAULTS: Suite = Suite { concurrency: 4, needs_member: true, quick: &[], ..DEFAULTS };
 
 pub(crate) const SUITES: &[Suite] = &[
     Suite {
@@ -172,5 +187,28 @@ pub(crate) const SUITES: &[Suite] = &[
         timeout: Duration::from_mins(20),
         quick: &[],
         ..DEFAULTS
+    },
+    Suite {
+        name: "kubernetes-crds",
+        package: "k8s.io/apiextensions-apiserver/test/integration",
+        ..CLIENT_DEFAULTS
+    },
+    Suite {
+        name: "kubernetes-conversion",
+        package: "k8s.io/apiextensions-apiserver/test/integration/conversion",
+        ..CLIENT_DEFAULTS
+    },
+    Suite {
+        name: "openstack",
+        language: Language::Python,
+        module: "crates/check/upstream/python",
+        package: "etcd3gw.tests.test_etcd3gw,tooz.tests.test_coordination,\
+                  tooz.tests.test_partitioner",
+        variables: &[UnitVariable {
+            units: &["*"],
+            name: "TOOZ_TEST_URL",
+            value: "etcd3+http://127.0.0.1:2379?api_version=v3",
+        }],
+        ..CLIENT_DEFAULTS
     },
 ];

@@ -1,7 +1,7 @@
 //go:build tools
 
-// This file is never compiled. Its imports make `go mod tidy` keep the modules that upstream's e2e,
-// common and robustness suites need, because tidy ignores what the tests of a dependency import.
+// This file is never compiled. Its imports make `go mod tidy` keep the modules that upstream's
+// suites need, because tidy ignores what the tests of a dependency import.
 package member
 
 import (
@@ -10,4 +10,6 @@ import (
 	_ "go.etcd.io/etcd/tests/v3/framework"
 	_ "go.etcd.io/etcd/tests/v3/robustness/scenarios"
 	_ "go.etcd.io/etcd/tests/v3/robustness/validate"
+	_ "k8s.io/apiextensions-apiserver/test/integration"
+	_ "k8s.io/apiextensions-apiserver/test/integration/conversion"
 )
