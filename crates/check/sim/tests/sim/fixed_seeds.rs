@@ -125,7 +125,7 @@ fn simulation_catches_frequent_planted_bugs() {
 #[test]
 #[ignore = "soak: may search thousands of seeds"]
 fn soak_simulation_catches_every_planted_bug() {
-    assert_bugs_are_caught(&Bug::ALL[..]);
+    assert_bugs_are_caught(Bug::ALL);
 }
 
 fn assert_bugs_are_caught(bugs: &[Bug]) {
