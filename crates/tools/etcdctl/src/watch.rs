@@ -76,10 +76,17 @@ pub(crate) async fn run(session: &Session, args: &etcdctl::WatchArgs) -> Result<
     }
 
     // If the stream breaks, reconnect to any member and resume after the last event received.
+    let mut leaderless_endpoint_count = 0;
     while let Some(stream_error) =
         run_stream(session, &client, &mut command_rx, &mut watches).await?
     {
-        if stream_error.message() == NO_LEADER_MESSAGE
+        // Only a member with a leader confirms a watch.
+        if !watches.active.is_empty() {
+            leaderless_endpoint_count = 0;
+        }
+        leaderless_endpoint_count += usize::from(stream_error.message() == NO_LEADER_MESSAGE);
+
+        if leaderless_endpoint_count >= session.endpoints().len()
             || !session.can_resume(&client, &stream_error).await
         {
             print_error(&format!("watch was canceled ({})", format_grpc_status(&stream_error)));

@@ -197,6 +197,24 @@ fn watches_of_etcdctl_and_proxy_leave_member_with_hung_disk() {
 }
 
 #[test]
+fn watch_of_etcdctl_leaves_isolated_member_and_fails_once_no_member_has_leader() {
+    let mut cluster = start_cluster("isolated-watch", EtcdKind::Mainstay);
+    put(&cluster, FAULTY, "key0");
+    let args = ["watch", "key", "--prefix", "--rev=1"];
+    let watch = InteractiveProcess::start(&mut etcdctl(&cluster.initial_endpoints(), &args));
+    while watch.next_stdout_line() != "key0" {}
+
+    isolate_faulty_member(&mut cluster);
+    put(&cluster, HEALTHY, "key1");
+    let mut keys = std::iter::repeat_with(|| watch.next_stdout_line());
+    assert_eq!(keys.find(|line| line.starts_with("key")).as_deref(), Some("key1"));
+
+    cluster.partition(&[LEADER], &[HEALTHY]);
+    let output = etcdctl(&cluster.initial_endpoints(), &args).output().expect("etcdctl runs");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("no leader"), "{output:?}");
+}
+
+#[test]
 #[ignore = "needs Go and strace"]
 fn go_client_with_all_endpoints_avoids_member_with_hung_disk() {
     let mut cluster = start_cluster("go-hung", EtcdKind::Mainstay);
