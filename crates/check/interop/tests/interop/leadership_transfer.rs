@@ -72,7 +72,7 @@ fn removing_leader_never_elects_member_with_long_election_timeout() {
 
         assert_ne!(cluster.wait_for_leader(), slow_member);
         let log = cluster.nodes[via_member].log();
-        assert!(log.contains("leadership transfer starting"), "{log}");
+        assert_eq!(log.contains("leadership transfer starting"), !is_asked, "{log}");
     }
 }
 

@@ -284,18 +284,13 @@ impl MemberHandle {
         // Catch up first, because writes wait during the transfer. If `leader` has died, this also
         // waits for the election.
         self.read_barrier().await?;
-        if self.raft_status().leader != leader {
-            return Ok(());
-        }
 
-        let connected_members = self.connected_members(Duration::ZERO);
-        let mut successors = self.likely_successors(leader);
-        successors.retain(|id| connected_members.contains(id));
-        // Only the local member is known to have caught up.
-        match successors.into_iter().max_by_key(|id| *id == local_id) {
-            Some(successor) => self.move_leader(successor).await,
-            None => Ok(()),
+        // A follower cannot tell whether another voter responds, so it proposes only itself.
+        let is_still_leader = self.raft_status().leader == leader;
+        if is_still_leader && self.likely_successors(leader).contains(&local_id) {
+            self.move_leader(local_id).await?;
         }
+        Ok(())
     }
 
     /// Returns the voters that are known to have a chance in an election without `leader`.
