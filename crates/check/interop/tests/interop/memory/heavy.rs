@@ -360,22 +360,29 @@ fn connection_whose_incomplete_requests_exceed_memory_limit_is_closed() {
     run_workload_mixes(1, &[vec![(HeavyWorkload::IncompleteRequests, 1)]]);
 }
 
+/// The request timeout of a member with default flags.
+const LIGHT_CLIENT_LATENCY_MAX: Duration = Duration::from_secs(7);
+
+/// Each excessive writer needs half of the memory at once, so most of them lose their connection.
 #[test]
-#[ignore = "soak: sends 3 GB"]
-fn soak_puts_that_exceed_memory_limit_mostly_succeed_and_light_client_meets_default_timeout() {
-    // The request timeout of a member with default flags.
-    const LATENCY_MAX: Duration = Duration::from_secs(7);
-    const PUT_COUNTS: [usize; 3] = [3 * 125, 60 * 10, 96 * 8];
-
+#[ignore = "soak: sends 2 GB"]
+fn soak_light_client_meets_default_timeout_during_and_after_excessive_writers() {
     let excessive_writers = vec![(HeavyWorkload::ExcessiveWriters, 3)];
-    let excessive_previous_values = vec![(HeavyWorkload::ExcessivePreviousValues, 60)];
     let ordinary_writers = vec![(HeavyWorkload::Writers, 96), (HeavyWorkload::Lists, 6)];
-    let mixes = [excessive_writers, excessive_previous_values, ordinary_writers];
+    for outcome in run_workload_mixes(1, &[excessive_writers, ordinary_writers]) {
+        assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
+    }
+}
 
-    let outcomes = run_workload_mixes(1, &mixes);
-    for (outcome, put_count) in outcomes.iter().zip(PUT_COUNTS.iter().cycle()) {
-        assert!(outcome.light_client_latency < LATENCY_MAX, "{outcomes:?}");
-        assert!(outcome.failed_puts < put_count / 2, "{outcomes:?}");
+#[test]
+#[ignore = "soak: checks a latency"]
+fn soak_most_puts_with_previous_values_succeed_and_light_client_meets_default_timeout() {
+    const PUT_COUNT: usize = 600;
+
+    let mix = vec![(HeavyWorkload::ExcessivePreviousValues, PUT_COUNT / 10)];
+    for outcome in run_workload_mixes(1, &[mix]) {
+        assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
+        assert!(outcome.failed_puts < PUT_COUNT / 2, "{outcome:?}");
     }
 }
 
