@@ -28,6 +28,8 @@ pub struct RaftNodeStatus {
     pub first: Index,
     /// The last index of the log.
     pub last: Index,
+    /// The term of the entry at `last`.
+    pub last_term: Term,
     /// The last index known to be durable on this member.
     pub durable: Index,
     /// The target of the current leadership transfer.
@@ -72,6 +74,7 @@ impl Raft {
             applied: self.log.applied_index(),
             first: self.log.first_index(),
             last: self.log.last_index(),
+            last_term: self.log.last_id().term,
             durable: self.log.durable_index(),
             transferee: self.role_state.transferee(),
             is_learner: self.membership.is_learner(self.config.id),

@@ -421,6 +421,8 @@ impl Consensus {
             term: status.term,
             leader: status.leader,
             commit_index: status.commit,
+            last_log_term: status.last_term,
+            last_log_index: status.last,
             is_view_linearizable,
             is_lone_leader,
         });

@@ -104,6 +104,10 @@ pub struct PublishedRaftStatus {
     pub committed: Index,
     /// Index of the last applied entry.
     pub applied: Index,
+    /// Term of the last entry in the log.
+    pub last_log_term: Term,
+    /// Index of the last entry in the log.
+    pub last_log_index: Index,
 }
 
 /// Reference to a running member; cheap to clone.
@@ -171,7 +175,7 @@ impl MemberHandle {
         self.shared.published.revision()
     }
 
-    /// Returns the current term, leader, commit index and applied index.
+    /// Returns the current term, the leader, and the positions in the log.
     pub fn raft_status(&self) -> PublishedRaftStatus {
         let status = &self.shared.status;
         PublishedRaftStatus {
@@ -179,6 +183,8 @@ impl MemberHandle {
             leader: status.leader(),
             committed: status.commit_index(),
             applied: self.shared.published.applied_index(),
+            last_log_term: status.last_log_term(),
+            last_log_index: status.last_log_index(),
         }
     }
 

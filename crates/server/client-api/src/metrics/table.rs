@@ -111,6 +111,16 @@ fn report_proposals(table: &mut MetricsTable, member: &LocalMember) {
         raft_status.applied.0 as f64,
     );
     table.gauge(
+        "mainstay_raft_last_log_term",
+        "Term of the last entry in the log.",
+        raft_status.last_log_term.0 as f64,
+    );
+    table.gauge(
+        "mainstay_raft_last_log_index",
+        "Index of the last entry in the log.",
+        raft_status.last_log_index.0 as f64,
+    );
+    table.gauge(
         "etcd_server_proposals_pending",
         "Number of pending proposals.",
         sizes.proposals_pending as f64,
@@ -286,6 +296,13 @@ fn report_build_info(table: &mut MetricsTable, member: &LocalMember) {
         "The etcd version that this server implements.",
         "server_version",
         version,
+    );
+
+    table.info(
+        "mainstay_server_version",
+        "The version of Mainstay.",
+        "version",
+        env!("CARGO_PKG_VERSION").to_owned(),
     );
 
     let rust_version = option_env!("CARGO_PKG_RUST_VERSION").unwrap_or("unknown");

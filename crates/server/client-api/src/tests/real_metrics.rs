@@ -166,6 +166,9 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("mainstay_disk_full", Zero),
     ("mainstay_disk_reserve_bytes", Positive),
     ("mainstay_logs_restarted_total", Zero),
+    ("mainstay_raft_last_log_index", Positive),
+    ("mainstay_raft_last_log_term", Positive),
+    ("mainstay_server_version", Exactly(1.0)),
     // A single voter never delays writes to batch their replication.
 ];
 

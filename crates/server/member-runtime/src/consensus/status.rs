@@ -15,6 +15,8 @@ pub(crate) struct ConsensusStatus {
     term: AtomicU64,
     leader: AtomicU64,
     commit_index: AtomicU64,
+    last_log_term: AtomicU64,
+    last_log_index: AtomicU64,
     is_view_linearizable: AtomicBool,
     is_lone_leader: AtomicBool,
     leader_elected_at_ms: AtomicU64,
@@ -28,6 +30,8 @@ pub(super) struct StatusUpdate {
     pub(super) term: Term,
     pub(super) leader: Option<MemberId>,
     pub(super) commit_index: Index,
+    pub(super) last_log_term: Term,
+    pub(super) last_log_index: Index,
     pub(super) is_view_linearizable: bool,
     pub(super) is_lone_leader: bool,
 }
@@ -48,6 +52,14 @@ impl ConsensusStatus {
 
     pub(crate) fn commit_index(&self) -> Index {
         Index(self.commit_index.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn last_log_term(&self) -> Term {
+        Term(self.last_log_term.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn last_log_index(&self) -> Index {
+        Index(self.last_log_index.load(Ordering::Acquire))
     }
 
     /// Returns whether reads need no ReadIndex request, because this member leads and has no peers,
@@ -85,6 +97,8 @@ impl ConsensusStatus {
     pub(super) fn publish(&self, update: &StatusUpdate) {
         self.term.store(update.term.0, Ordering::Release);
         self.commit_index.store(update.commit_index.0, Ordering::Release);
+        self.last_log_term.store(update.last_log_term.0, Ordering::Release);
+        self.last_log_index.store(update.last_log_index.0, Ordering::Release);
         self.leader.store(update.leader.unwrap_or(MemberId::NONE).0, Ordering::Release);
         self.is_view_linearizable.store(update.is_view_linearizable, Ordering::Release);
         self.is_lone_leader.store(update.is_lone_leader, Ordering::Release);
