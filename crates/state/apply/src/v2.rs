@@ -18,8 +18,7 @@ use crate::state_machine::{EntryContext, StateMachine, conf_state_json};
 use crate::{EntryFault, FatalApplyError, StateLoadError};
 
 impl StateMachine {
-    /// Replaces the membership loaded from the database with the one in the v2 store, if etcd 3.5
-    /// wrote the database. Does nothing for etcd 3.6 and later, whose rows are correct.
+    /// Replaces the membership loaded from the database with the one in the v2 store.
     ///
     /// `membership` comes from the newest `.snap` file, and is empty if there is none. `entries`
     /// are the log entries after that snapshot, and are replayed up to the applied index. If the
@@ -36,10 +35,6 @@ impl StateMachine {
         mut membership: Membership,
         entries: &[Entry],
     ) -> Result<BTreeSet<MemberId>, FatalApplyError> {
-        if self.storage_version().is_some() {
-            return Ok(BTreeSet::new());
-        }
-
         let applied_index = self.last_applied().0;
         for entry in entries.iter().take_while(|entry| entry.index <= applied_index) {
             self.apply_to_membership(&mut membership, entry)?;

@@ -3,9 +3,12 @@
 use mainstay_apply::StateMachine;
 use mainstay_membership::{Membership, V2Snapshot};
 use mainstay_raft::{Entry, Snapshot};
-use mainstay_types::MemberId;
+use mainstay_types::{MemberId, Term};
 
 use crate::startup::error::BootError;
+
+/// The term of the snapshot that a restore writes (disk.md 8.1). The first leader has term 2.
+const RESTORED_TERM: Term = Term(1);
 
 /// Corrects the member rows and the `confState` row, which must agree for the database to be usable
 /// in a repair. `entries` are the log entries after `snapshot`.
@@ -52,10 +55,22 @@ fn adopt_v2_store(
         None => Membership::default(),
     };
 
+    // Since storage version 3.6, only a restore by etcdctl 3.4 leaves wrong rows. It writes the new
+    // members to the v2 store alone.
+    let is_newly_restored = snapshot.is_some_and(|snapshot| {
+        snapshot.term == RESTORED_TERM && snapshot.index == state_machine.last_applied().0
+    });
+    if state_machine.storage_version().is_some() && !is_newly_restored {
+        return Ok(());
+    }
+
     let stale_members = state_machine.adopt_v2_membership(members, entries)?;
     if let Some(batch) = state_machine.take_repair_batch() {
         let ids: Vec<String> = stale_members.iter().map(MemberId::to_string).collect();
-        tracing::info!(members = ids.join(", "), "repaired stale member rows left by etcd 3.5");
+        tracing::info!(
+            members = ids.join(", "),
+            "repaired stale member rows left by etcd 3.5 or older"
+        );
         state_machine.backend().append(batch);
     }
     Ok(())

@@ -108,19 +108,6 @@ fn v2_membership_overrides_stale_learner_row() {
 }
 
 #[test]
-fn v2_membership_is_ignored_since_storage_version_3_6() {
-    let mut state_machine = open_state_machine(&disk_with_stale_rows(Some("3.6.0")));
-    let stored_membership = Arc::clone(state_machine.membership());
-    assert!(
-        state_machine
-            .adopt_v2_membership(v2_membership(), &entries_after_snapshot())
-            .unwrap()
-            .is_empty()
-    );
-    assert_eq!(*state_machine.membership(), stored_membership);
-}
-
-#[test]
 fn member_rows_are_kept_without_v2_store() {
     let mut state_machine = open_state_machine(&disk_with_stale_rows(None));
     let stored_membership = Arc::clone(state_machine.membership());

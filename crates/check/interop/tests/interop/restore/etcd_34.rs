@@ -1,12 +1,15 @@
-//! Restores snapshots that were saved by etcd 3.4.
+//! Restores snapshots that were saved by etcd 3.4, or with its etcdctl.
+
+use std::process::Command;
 
 use mainstay_interop::{
     EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, UpstreamVersion, free_ports,
     mainstay_binary, require_upstream_binary,
 };
+use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, until};
 
 use crate::restore::files::assert_data_dirs_match;
-use crate::restore::support::{MemberProcess, restore, run_ok};
+use crate::restore::support::{MemberProcess, restore, run, run_ok};
 
 #[test]
 #[ignore = "needs upstream etcd"]
@@ -82,4 +85,61 @@ fn restore_accepts_etcd_3_4_snapshot() {
     assert_eq!(results[0], results[1], "Mainstay and etcd 3.5.16 differ");
     let (key_values, _) = &results[0];
     assert!(key_values.contains("k6\n"), "{results:?}");
+}
+
+/// etcdctl 3.4 leaves the old cluster's members in the database.
+#[test]
+#[ignore = "needs upstream etcd"]
+fn directory_restored_by_etcdctl_3_4_is_served_at_every_cluster_version() {
+    let etcdctl_34 = require_upstream_binary(UpstreamBinary::Etcdctl34);
+    let etcdctl = mainstay_binary("etcdctl");
+    for version in ["3.5", "3.6", "3.7"] {
+        let directory = TestDirectory::new("restored-by-34");
+        let snapshot = directory.path().join("s.db").display().to_string();
+        let mut spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("old"));
+        spec.flags.push(format!("--initial-cluster-version={version}"));
+        let member = spec.run();
+        let endpoint_flag = format!("--endpoints={}", member.endpoint());
+        run_ok(&etcdctl, &["put", "saved", "yes", &endpoint_flag]);
+        until("the cluster has its version", || {
+            member
+                .http_get("/version")
+                .is_ok_and(|json| json.contains(&format!(r#"cluster":"{version}"#)))
+        });
+        run_ok(&etcdctl_34, &["snapshot", "save", &snapshot, &endpoint_flag]);
+        member.stop();
+
+        for member_count in [1, 3] {
+            let ports: Vec<MemberPorts> = (0..member_count).map(|_| free_ports()).collect();
+            let peer_url = |index: usize| format!("http://127.0.0.1:{}", ports[index].peer);
+            let data_dir = |index| directory.path().join(format!("{member_count}-{index}"));
+            let entries = (0..member_count).map(|index| format!("m{index}={}", peer_url(index)));
+            let cluster_flag = format!("--initial-cluster={}", Vec::from_iter(entries).join(","));
+            for index in 0..member_count {
+                let name_flag = format!("--name=m{index}");
+                let dir_flag = format!("--data-dir={}", data_dir(index).display());
+                let url_flag = format!("--initial-advertise-peer-urls={}", peer_url(index));
+                let flags = [&name_flag, &dir_flag, &url_flag, &cluster_flag].map(String::as_str);
+                run_ok(&etcdctl_34, &[&["snapshot", "restore", &snapshot], &flags[..]].concat());
+            }
+
+            for _restart in 0..2 {
+                let start = |index: usize| {
+                    let flags =
+                        MemberFlags::loopback(&format!("m{index}"), &data_dir(index), ports[index]);
+                    let mut command = Command::new(mainstay_binary("etcd"));
+                    command.args(flags.to_args()).arg(&cluster_flag);
+                    EtcdProcess::spawn(command)
+                };
+                let _members: Vec<EtcdProcess> = (0..member_count).map(start).collect();
+                for member_ports in &ports {
+                    let endpoint_flag = format!("--endpoints=127.0.0.1:{}", member_ports.client);
+                    let query = |args: &[&str]| run(&etcdctl, &[args, &[&endpoint_flag]].concat());
+                    until("a write succeeds", || query(&["put", "new", "yes"]).code == Some(0));
+                    assert_eq!(query(&["get", "saved"]).stdout, "saved\nyes\n");
+                    assert_eq!(query(&["member", "list"]).stdout.lines().count(), member_count);
+                }
+            }
+        }
+    }
 }
