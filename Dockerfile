@@ -31,7 +31,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --config "profile.$PROFILE.package.mainstay-failpoints.debug-assertions=false" \
     -p mainstay-etcd -p mainstay-etcdctl -p mainstay-etcdutl -p mainstay-operator \
   && if [ "$PROFILE" = dev ]; then cd "target/$target/debug"; else cd "target/$target/$PROFILE"; fi \
-  && install -D --strip -t /rootfs/usr/local/bin etcd etcdctl etcdutl mainstay-operator
+  && install -D --strip -t /rootfs/usr/local/bin etcd etcdctl etcdutl mainstay-operator \
+  && install -t /rootfs/usr/local/bin /mainstay/deploy/*.sh \
+  && for name in etcd-dump-logs etcd-dump-db; do ln -s etcdutl "/rootfs/usr/local/bin/$name"; done
 
 FROM scratch
 COPY --from=build /rootfs/ /

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Runs `mainstay-operator kubeadm-restore`; see its --help. The binary is in the etcd-client
-# package. It is looked up in the directory of ETCDCTL, and then in PATH.
+# Runs `mainstay-operator kubeadm-restore`; see its --help. The binary is looked up in the
+# directory of ETCDCTL, next to this script, and in PATH, which sudo and cron may have shortened.
+PATH=$(dirname "$(readlink -f "$0")"):$PATH
 case ${ETCDCTL:-} in */*) PATH=${ETCDCTL%/*}:$PATH ;; esac
 exec mainstay-operator kubeadm-restore "$@"

@@ -70,6 +70,8 @@ restore:
   time: ""
   # Path of a snapshot file in the first pod, which waits until the file exists.
   snapshot: ""
+  # Risks to accept in a restore or recovery, as the pod's log names them, such as corrupt-alarm.
+  accept: []
 
 # ---- Security
 

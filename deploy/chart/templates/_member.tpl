@@ -136,6 +136,9 @@ command:
 - {{ printf "--restore-%s=%s" $source $value | quote }}
 {{- end }}
 {{- end }}
+{{- range .Values.restore.accept }}
+- {{ printf "--accept=%s" . | quote }}
+{{- end }}
 - --
 args:
 - etcd

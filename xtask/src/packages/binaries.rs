@@ -10,13 +10,34 @@ use std::process::Command;
 use anyhow::bail;
 
 use super::Arch;
-use super::staging::run_tool;
+use super::staging::{StagingDir, run_tool};
 
 /// The binaries in the container image and in the `etcd-server` package.
 pub(super) const BINARIES: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "mainstay-operator"];
+/// The scripts in `deploy` that are installed next to the binaries.
+const SCRIPTS: [&str; 5] = [
+    "cluster-backup.sh",
+    "cluster-restore.sh",
+    "kubeadm-backup.sh",
+    "kubeadm-restore.sh",
+    "etcd-processes.sh",
+];
+/// Names of upstream tools under which `etcdutl` behaves like them.
+const ETCDUTL_LINKS: [&str; 2] = ["etcd-dump-logs", "etcd-dump-db"];
 /// The Cargo flags that select the packages for [`BINARIES`].
 pub(super) const CARGO_PACKAGE_FLAGS: [&str; 4] =
     ["-pmainstay-etcd", "-pmainstay-etcdctl", "-pmainstay-etcdutl", "-pmainstay-operator"];
+
+/// Adds the scripts and links next to the binaries. `bin_dir` is empty or ends with a slash.
+pub(super) fn add_scripts_and_links(staging: &StagingDir, bin_dir: &str) -> anyhow::Result<()> {
+    for script in SCRIPTS {
+        staging.copy(&Path::new("deploy").join(script), &format!("{bin_dir}{script}"), 0o755)?;
+    }
+    for link in ETCDUTL_LINKS {
+        staging.create_symlink(&format!("{bin_dir}{link}"), "etcdutl")?;
+    }
+    Ok(())
+}
 
 /// Builds the binaries with the given Cargo profile and returns their directory. Whether they have
 /// failpoints does not depend on the profile.

@@ -12,6 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::binaries::add_scripts_and_links;
 use super::staging::{StagingDir, checksum_file, gzip, io_error, run_tool};
 use super::{ArchBuild, BINARIES, man_pages, package_version};
 
@@ -53,6 +54,7 @@ pub(super) fn build_package(build: &ArchBuild, package: DebPackage) -> anyhow::R
     for binary in BINARIES.into_iter().filter(|binary| package.includes_binary(binary)) {
         staging.copy(&build.binary_path(binary), &format!("usr/bin/{binary}"), 0o755)?;
     }
+    add_scripts_and_links(&staging, "usr/bin/")?;
     if package == DebPackage::Server {
         for unit in UNITS {
             let source = Path::new("deploy").join(unit);
@@ -148,7 +150,7 @@ fn take_file_inventory(root: &Path) -> anyhow::Result<FileInventory> {
             let metadata = entry.metadata().map_err(|e| io_error(&entry.path(), &e))?;
             if metadata.is_dir() {
                 pending_dirs.push(entry.path());
-            } else {
+            } else if metadata.is_file() {
                 total_bytes += metadata.len();
                 paths.push(entry.path());
             }

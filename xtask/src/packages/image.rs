@@ -15,7 +15,7 @@ use std::process::Command;
 use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
 
-use super::binaries::check_static;
+use super::binaries::{add_scripts_and_links, check_static};
 use super::staging::{StagingDir, checksum_file, gzip, io_error, run_tool};
 use super::{Arch, ArchBuild, BINARIES, package_version};
 
@@ -112,6 +112,7 @@ fn populate_rootfs(
         let path = format!("usr/local/bin/{binary}");
         rootfs.copy(&build.binary_path(binary), &path, 0o755)?;
     }
+    add_scripts_and_links(rootfs, "usr/local/bin/")?;
 
     // Since Debian 13, packages install into `/usr/bin` instead of `/bin`.
     let busybox = ["bin", "usr/bin"]

@@ -65,6 +65,7 @@ fn build_tarball(build: &ArchBuild, name: &str, repository: &str) -> anyhow::Res
     for binary in BINARIES {
         staging.copy(&build.binary_path(binary), binary, 0o755)?;
     }
+    super::binaries::add_scripts_and_links(&staging, "")?;
     copy_tracked_files(Path::new("."), &TARBALL_PATHSPECS, repository, &staging)?;
     build.dependencies.write_licenses(&staging, ".")?;
     pack_and_compress(staging, &build.output_dir.join(format!("{name}.tar")), build.mtime_secs)

@@ -13,7 +13,7 @@ use mainstay_env::{Disk, Rng as _};
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_member_runtime::{BootHooks, RuntimeOptions, boot};
 use mainstay_raft::Entry;
-use mainstay_snapshot_file::{InitialMembers, RestoreOptions, restore};
+use mainstay_snapshot_file::{AlarmPolicy, InitialMembers, RestoreOptions, restore};
 use mainstay_types::Index;
 use mainstay_wal::{WalOptions, WalReplay};
 
@@ -363,7 +363,7 @@ fn restore_and_read_responses(
         skip_hash_check,
         bump_revision: 0,
         revision_min: 0,
-        drop_alarms: false,
+        alarms: AlarmPolicy::Keep,
         target_version: None,
         wal: WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
     };

@@ -33,8 +33,12 @@ pub struct SurveyedHost {
     pub is_running: bool,
     /// Whether the unit is running with outdated binaries or settings.
     pub needs_restart: bool,
+    /// Whether the host has any of the cluster's settings or certificates.
+    pub has_files: bool,
     /// The member in the host's data directory, if there is one.
     pub member: Option<HostMember>,
+    /// The cluster IDs of the former members whose data the host has set aside.
+    pub set_aside_clusters: Vec<u64>,
 }
 
 /// The member in a data directory.
@@ -99,6 +103,8 @@ pub enum HostAction {
     Stage(DataSource),
     /// Start the staged member, and wait until it serves. Any other data is moved aside.
     Activate,
+    /// Put the host's former member of the cluster with this ID back in place, without starting it.
+    PutBack(u64),
     /// Stop the unit, move the data aside, and delete the unit, settings and certificates.
     Uninstall,
     /// Update the host's files without a restart. They name the hosts that have to be uninstalled,
@@ -155,6 +161,8 @@ pub enum ClusterRefusal {
     MajoritySurvives,
     #[error("{0} still has data, so list it in the cluster file until the cluster is recovered")]
     UnlistedSurvivor(String),
+    #[error("no host in the cluster file has the old data. List the hosts that had it")]
+    NoOldData,
 }
 
 type PlanResult = Result<Vec<ClusterStep>, ClusterRefusal>;
@@ -178,6 +186,44 @@ pub fn plan_apply(survey: &ClusterSurvey) -> PlanResult {
 /// Returns the steps that replace the cluster with a backup.
 pub fn plan_restore(survey: &ClusterSurvey) -> Vec<ClusterStep> {
     plan_new_cluster(survey, &survey.hosts[0], DataSource::Backup)
+}
+
+/// Returns the steps that put the data of the cluster `cluster_id` back in place, or none if it is.
+/// [`plan_apply`] then starts it. No old member returns before all others are set aside, wherever
+/// the steps are interrupted.
+///
+/// # Errors
+/// Fails if no desired host has data of that cluster.
+pub fn plan_undo(survey: &ClusterSurvey, cluster_id: u64) -> PlanResult {
+    let has_old_member = |host: &SurveyedHost| {
+        host.member.as_ref().is_some_and(|member| member.cluster_id == cluster_id)
+    };
+    let has_other_member = |host: &&SurveyedHost| host.member.is_some() && !has_old_member(host);
+    let must_return = |host: &&SurveyedHost| {
+        !has_old_member(host) && !host.may_replace && host.set_aside_clusters.contains(&cluster_id)
+    };
+    if !survey.desired_hosts().any(|host| has_old_member(host) || must_return(&host)) {
+        return Err(ClusterRefusal::NoOldData);
+    }
+
+    let mut steps = Vec::new();
+    let returning_hosts = || survey.desired_hosts().filter(must_return);
+    add_steps(&mut steps, HostAction::Install, returning_hosts().filter(|host| !host.is_installed));
+    add_steps(&mut steps, HostAction::Uninstall, survey.leaving_hosts().filter(has_other_member));
+    let displaced_hosts = || survey.desired_hosts().filter(has_other_member);
+    add_steps(&mut steps, HostAction::Stop, displaced_hosts().filter(|host| host.is_running));
+    add_steps(&mut steps, HostAction::SetAside, displaced_hosts());
+    add_steps(&mut steps, HostAction::PutBack(cluster_id), returning_hosts());
+    Ok(steps)
+}
+
+/// Returns the steps that take the desired hosts down, and uninstall them.
+pub fn plan_reset(survey: &ClusterSurvey) -> Vec<ClusterStep> {
+    let mut steps = Vec::new();
+    let hosts = || survey.desired_hosts().filter(|host| host.has_files || host.member.is_some());
+    add_steps(&mut steps, HostAction::Stop, hosts().filter(|host| host.is_running));
+    add_steps(&mut steps, HostAction::Uninstall, hosts());
+    steps
 }
 
 /// Returns the steps that rebuild the cluster from its most advanced survivor. If there is a
@@ -260,11 +306,12 @@ fn plan_new_cluster(
     // A backup is checked while the cluster still runs, but a running member cannot be copied.
     let stage = first_host.step(HostAction::Stage(source));
     steps.extend((source != DataSource::Survivor).then(|| stage.clone()));
-    add_steps(&mut steps, HostAction::Stop, survey.hosts.iter().filter(|host| host.is_running));
+    // A host often leaves because it is broken. If it hangs, the others are still serving.
+    add_steps(&mut steps, HostAction::Uninstall, survey.leaving_hosts());
+    add_steps(&mut steps, HostAction::Stop, survey.desired_hosts().filter(|host| host.is_running));
     steps.extend((source == DataSource::Survivor).then_some(stage));
 
     add_steps(&mut steps, HostAction::SetAside, other_hosts().filter(|host| host.member.is_some()));
-    add_steps(&mut steps, HostAction::Uninstall, survey.leaving_hosts());
     steps.push(first_host.step(HostAction::Activate));
     add_steps(&mut steps, HostAction::Join, other_hosts());
     add_steps(&mut steps, HostAction::Configure, survey.desired_hosts());
@@ -408,6 +455,29 @@ impl ClusterSurvey {
         })
     }
 
+    /// Returns the ID of the serving cluster, or else of the one that most members belong to.
+    pub fn cluster_id(&self) -> Option<u64> {
+        let hosts = self.witness().map_or(&self.hosts[..], std::slice::from_ref);
+        let ids = || hosts.iter().filter_map(SurveyedHost::cluster_id);
+        ids().max_by_key(|id| ids().filter(|other_id| other_id == id).count())
+    }
+
+    /// Returns the leaving hosts of any cluster that would lose all of its serving members. If no
+    /// member serves, all that have data count.
+    pub fn list_abandoned_hosts(&self) -> Vec<&str> {
+        let is_serving =
+            |host: &SurveyedHost| host.member.as_ref().is_some_and(|member| member.is_serving);
+        let is_any_serving = self.hosts.iter().any(is_serving);
+        let counts = |host: &&SurveyedHost| {
+            host.cluster_id().is_some() && (is_serving(host) || !is_any_serving)
+        };
+        let is_abandoned = |host: &&SurveyedHost| {
+            self.desired_hosts().filter(counts).all(|other| other.cluster_id() != host.cluster_id())
+        };
+        let hosts = self.leaving_hosts().filter(counts).filter(is_abandoned);
+        hosts.map(|host| host.name.as_str()).collect()
+    }
+
     /// Returns the cluster's members, or none if it has no quorum.
     pub fn members(&self) -> &[ListedMember] {
         let member = self.witness().and_then(|host| host.member.as_ref());
@@ -450,6 +520,10 @@ impl ClusterSurvey {
 }
 
 impl SurveyedHost {
+    fn cluster_id(&self) -> Option<u64> {
+        self.member.as_ref().map(|member| member.cluster_id).filter(|id| *id != 0)
+    }
+
     fn step(&self, action: HostAction) -> ClusterStep {
         ClusterStep { host: self.name.clone(), action }
     }

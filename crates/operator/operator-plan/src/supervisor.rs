@@ -72,8 +72,8 @@ pub enum PeerHostState {
     Survivor {
         /// The member's entry in its own list, which a new learner does not have yet.
         member: Option<SupervisedMember>,
-        /// The member's commit index.
-        commit_index: u64,
+        /// The term and index of the member's last log entry.
+        log_end: (u64, u64),
     },
     /// The host's member is serving clients.
     Serving,
@@ -426,10 +426,8 @@ fn diagnose_missing_quorum(view: &SupervisorView, id: u64) -> SupervisorWaitReas
         // Nothing is known about a voter that was added after this supervisor had started.
         let Some(host) = voter.host else { return SupervisorWaitReason::NoQuorum(Vec::new()) };
         match view.peers[host] {
-            PeerHostState::Survivor { member: Some(member), commit_index }
-                if member.id == voter.id =>
-            {
-                survivors.push((!member.is_learner, commit_index, Reverse(host)));
+            PeerHostState::Survivor { member: Some(member), log_end } if member.id == voter.id => {
+                survivors.push((!member.is_learner, log_end, Reverse(host)));
             }
             PeerHostState::Unknown | PeerHostState::Serving => unresponsive_hosts.push(host),
             _ => lost_hosts.push(host),
@@ -439,7 +437,8 @@ fn diagnose_missing_quorum(view: &SupervisorView, id: u64) -> SupervisorWaitReas
         return SupervisorWaitReason::NoQuorum(unresponsive_hosts);
     }
 
-    // Two recoveries would create two clusters, so all survivors must choose the same host.
+    // As in an election, the log with the latest term wins, and then the longest. Two recoveries
+    // would create two clusters, so all survivors must choose the same host.
     match survivors.into_iter().max() {
         Some((_, _, Reverse(host))) if host == view.local_host => {
             SupervisorWaitReason::QuorumLost(lost_hosts)

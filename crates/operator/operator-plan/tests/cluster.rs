@@ -1,8 +1,10 @@
 //! Executes the plans of the `cluster` commands for every combination of host conditions.
 
+use std::collections::BTreeMap;
+
 use mainstay_operator_plan::cluster::{
     ClusterRefusal, ClusterStep, ClusterSurvey, DataSource, HostAction, HostMember, ListedMember,
-    SurveyedHost, check_step, plan_apply, plan_recover, plan_restore,
+    SurveyedHost, check_step, plan_apply, plan_recover, plan_reset, plan_restore, plan_undo,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -37,11 +39,16 @@ struct SimulatedCluster {
     hosts: Vec<SurveyedHost>,
     members: Vec<ListedMember>,
     last_id: u64,
+    cluster_id: u64,
+    /// The members that were set aside, with their hosts, oldest first.
+    set_aside: Vec<(String, HostMember)>,
+    /// The member lists of the clusters that were replaced.
+    former_members: BTreeMap<u64, Vec<ListedMember>>,
 }
 
 impl SimulatedCluster {
     fn new(conditions: &[Condition]) -> SimulatedCluster {
-        let mut cluster = SimulatedCluster::default();
+        let mut cluster = SimulatedCluster { cluster_id: 1, ..SimulatedCluster::default() };
         for (index, &condition) in conditions.iter().enumerate() {
             let name = index.to_string();
             let member = cluster.add_member(&name);
@@ -54,6 +61,8 @@ impl SimulatedCluster {
                 is_configured: !matches!(condition, Added | Outdated),
                 is_running: !matches!(condition, Added | Stopped),
                 needs_restart: condition == Outdated,
+                has_files: condition != Added,
+                set_aside_clusters: Vec::new(),
                 member: (!matches!(condition, Empty | Replaced | Added)).then_some(member),
             };
             cluster.hosts.extend((condition != Gone).then_some(host));
@@ -67,7 +76,12 @@ impl SimulatedCluster {
         self.last_id += 1;
         let id = self.last_id;
         self.members.push(ListedMember { id, host: host.to_owned(), is_learner: false });
-        HostMember { id, cluster_id: 1, log_end: Some((1, id)), ..HostMember::default() }
+        HostMember {
+            id,
+            cluster_id: self.cluster_id,
+            log_end: Some((1, id)),
+            ..HostMember::default()
+        }
     }
 
     fn is_up(&self, host: &SurveyedHost) -> bool {
@@ -103,7 +117,17 @@ impl SimulatedCluster {
             HostAction::Configure => host.is_configured = true,
             HostAction::RemoveMember(id) => self.members.retain(|member| member.id != id),
             HostAction::Stop => host.is_running = false,
-            HostAction::SetAside | HostAction::Uninstall => host.member = None,
+            HostAction::SetAside | HostAction::Uninstall => self.set_member_aside(&mut host),
+            HostAction::PutBack(cluster_id) => {
+                let members = self.hosts.iter().filter_map(|host| host.member.as_ref());
+                assert!(members.into_iter().all(|member| member.cluster_id == cluster_id));
+                let index = self.set_aside.iter().rposition(|(name, member)| {
+                    *name == host.name && member.cluster_id == cluster_id
+                });
+                host.member = Some(self.set_aside.remove(index.expect("the host has the data")).1);
+                host.is_running = false;
+                self.switch_to_cluster(cluster_id);
+            }
             HostAction::AwaitVoter | HostAction::Stage(_) | HostAction::Start => {}
             HostAction::Restart => assert!(is_complete && host.needs_restart),
             HostAction::Join => {
@@ -112,7 +136,8 @@ impl SimulatedCluster {
             }
             HostAction::Activate => {
                 assert!(self.hosts.iter().all(|other| other.member.is_none() || *other == host));
-                self.members.clear();
+                self.set_member_aside(&mut host);
+                self.switch_to_cluster(self.last_id + 1);
                 host.member = Some(self.add_member(&step.host));
             }
         }
@@ -127,6 +152,34 @@ impl SimulatedCluster {
             Some(index) if step.action == HostAction::Uninstall => drop(self.hosts.remove(index)),
             Some(index) => self.hosts[index] = host,
             None => {}
+        }
+    }
+
+    fn set_member_aside(&mut self, host: &mut SurveyedHost) {
+        if let Some(member) = host.member.take() {
+            host.is_running = false;
+            host.set_aside_clusters.push(member.cluster_id);
+            self.set_aside.push((host.name.clone(), member));
+        }
+    }
+
+    fn switch_to_cluster(&mut self, cluster_id: u64) {
+        self.former_members.insert(self.cluster_id, self.members.clone());
+        self.members = self.former_members.get(&cluster_id).cloned().unwrap_or_default();
+        self.cluster_id = cluster_id;
+    }
+
+    /// Returns the members on the desired hosts.
+    fn list_members_in_place(&self) -> Vec<(&str, Option<&HostMember>)> {
+        let hosts = self.hosts.iter().filter(|host| host.is_desired);
+        hosts.map(|host| (host.name.as_str(), host.member.as_ref())).collect()
+    }
+
+    /// Runs an undo that is interrupted after every step.
+    fn undo(&mut self, cluster_id: u64) {
+        while let Some(step) = plan_undo(&self.survey(), cluster_id).expect("data is left").first()
+        {
+            self.execute(step);
         }
     }
 
@@ -191,6 +244,68 @@ fn commands_are_safe_and_resume_for_all_conditions_of_four_hosts() {
         });
         assert!(result.is_ok(), "{conditions:?}");
     }
+}
+
+#[test]
+fn undo_returns_original_members_after_any_two_interrupted_restores() {
+    let conditions = [Healthy, Outdated, Stopped, Empty, Added, Leaving, Gone];
+    for second in conditions {
+        for third in conditions {
+            let new_cluster = SimulatedCluster::new(&[Healthy, second, third]);
+            let mut restored_cluster = new_cluster.clone();
+            for step in plan_restore(&new_cluster.survey()) {
+                restored_cluster.execute(&step);
+            }
+
+            for original in [new_cluster, restored_cluster] {
+                for interrupted in list_interrupted_restores(&original) {
+                    for mut cluster in list_interrupted_restores(&interrupted) {
+                        cluster.undo(original.cluster_id);
+                        assert_eq!(
+                            cluster.list_members_in_place(),
+                            original.list_members_in_place()
+                        );
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns the state before a restore, and after each of its steps.
+fn list_interrupted_restores(cluster: &SimulatedCluster) -> Vec<SimulatedCluster> {
+    let mut states = vec![cluster.clone()];
+    let mut cluster = cluster.clone();
+    for step in plan_restore(&cluster.survey()) {
+        cluster.execute(&step);
+        states.push(cluster.clone());
+    }
+    states
+}
+
+#[test]
+fn file_abandons_cluster_only_if_no_serving_member_stays() {
+    for (conditions, expected_hosts) in [
+        (&[Leaving, Leaving, Added][..], &["0", "1"][..]),
+        (&[Leaving, Leaving, Stopped], &["0", "1"]),
+        (&[Leaving, Leaving, Healthy], &[]),
+        (&[Gone, Gone, Added], &[]),
+    ] {
+        let survey = SimulatedCluster::new(conditions).survey();
+        assert_eq!(survey.list_abandoned_hosts(), expected_hosts, "{conditions:?}");
+    }
+
+    // Production may happen to be stopped during a drill.
+    let mut cluster = SimulatedCluster::new(&[Leaving, Added]);
+    cluster.hosts[1].is_running = false;
+    assert_eq!(cluster.survey().list_abandoned_hosts(), ["0"]);
+}
+
+#[test]
+fn reset_leaves_unlisted_hosts_alone() {
+    let steps = plan_reset(&SimulatedCluster::new(&[Healthy, Leaving, Added]).survey());
+    let expected = [HostAction::Stop, HostAction::Uninstall];
+    assert_eq!(steps, expected.map(|action| ClusterStep { host: "0".into(), action }));
 }
 
 #[test]

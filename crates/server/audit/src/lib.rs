@@ -28,5 +28,8 @@ pub use record::{
     AuditRecord, AuditedOperation, AuthMethod, CallProtocol, RequestSummary, escape_key,
 };
 
+/// Call names of refused client and peer TLS handshakes in the audit log and the audit policy.
+pub const HANDSHAKE_CALL_NAMES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/Handshake"];
+
 #[cfg(test)]
 mod tests;

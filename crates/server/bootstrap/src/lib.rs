@@ -41,7 +41,6 @@ use mainstay_member_runtime::Bootstrap;
 
 pub use error::Error;
 pub use list::{InitialCluster, InitialClusterError};
-pub use tls::{load_peer_client_tls, tls_settings};
 
 use bootstrapper::Bootstrapper;
 use resolver::SystemResolver;

@@ -24,7 +24,6 @@ use crate::api::{RequestMessages, RpcCall};
 use crate::authz::caller::Caller;
 use request_summary::summarize;
 
-pub use handshake_refusals::HANDSHAKE_CALL_NAMES;
 pub(crate) use handshake_refusals::HandshakeRefusalRecorder;
 
 /// The audit record of a call in progress, which is written when the call finishes.

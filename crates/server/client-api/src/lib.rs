@@ -30,7 +30,6 @@ mod serve;
 mod services;
 mod v2;
 
-pub use audit::HANDSHAKE_CALL_NAMES;
 pub use http::HttpAccessPolicy;
 pub use local_member::{LocalMember, LoginAuthenticator};
 pub use metrics::FeatureGateStatus;

@@ -26,6 +26,7 @@ mod typed;
 mod validate;
 mod variables;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
@@ -172,12 +173,32 @@ pub fn parse_flag(
     Some(args.settings.value(flag).to_string())
 }
 
+/// Returns the flags that the sources set, by their current names and in the syntax of the command
+/// line, or `None` if the sources cannot be parsed.
+pub fn list_set_flags(input: &ConfigSources<'_>) -> Option<BTreeMap<&'static str, String>> {
+    let args = args::parse_args(input.args).ok()?;
+    let source = merge_sources(args, input, &mut Vec::new()).ok()??;
+    Some(source.settings.to_texts())
+}
+
 /// Returns the configuration, or `None` if the command line asks for the version.
 fn build_config(
-    mut args: args::ParsedArgs,
+    args: args::ParsedArgs,
     input: &ConfigSources<'_>,
     notices: &mut Vec<ConfigNotice>,
 ) -> Result<Option<Config>, InvalidConfig> {
+    let Some(source) = merge_sources(args, input, notices)? else { return Ok(None) };
+    let config = typed::to_config(&source, input.default_host, notices)?;
+    validate::validate_config(&config, &source, notices)?;
+    Ok(Some(config))
+}
+
+/// Returns the flags' values, or `None` if the command line asks for the version.
+fn merge_sources(
+    mut args: args::ParsedArgs,
+    input: &ConfigSources<'_>,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<Option<typed::FlagSource>, InvalidConfig> {
     if let Some(arg) = args.first_positional {
         return Err(InvalidConfig(format!("{arg:?} is not a valid flag")));
     }
@@ -213,10 +234,7 @@ fn build_config(
         }
     };
     source.settings.resolve_renamed_flags(notices)?;
-
-    let config = typed::to_config(&source, input.default_host, notices)?;
-    validate::validate_config(&config, &source, notices)?;
-    Ok(Some(config))
+    Ok(Some(source))
 }
 
 #[cfg(test)]

@@ -124,6 +124,11 @@ impl FlagValues {
         self.values.contains_key(name)
     }
 
+    /// Returns the values that are set, by flag name, in the syntax of the command line.
+    pub(crate) fn to_texts(&self) -> BTreeMap<&'static str, String> {
+        self.values.iter().map(|(name, value)| (*name, value.to_string())).collect()
+    }
+
     /// Returns whether no value is set.
     pub(crate) fn is_empty(&self) -> bool {
         self.values.is_empty() && self.renamed_values.is_empty()

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::anyhow;
 use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
 use mainstay_config::AuditConfig;
+use mainstay_startup_files::load_audit_policy;
 
-use crate::files::load_audit_policy;
 use crate::options::rotation_settings;
 
 /// Starts the audit log if one is configured. The policy is read only once, so changing it

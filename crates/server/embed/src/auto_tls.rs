@@ -8,13 +8,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_config::{Config, TlsFiles, Url};
+use mainstay_startup_files::{auto_tls_dir, auto_tls_paths};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P521_SHA512,
 };
 use tracing::{info, warn};
-
-use crate::files::{auto_tls_dir, auto_tls_paths};
 
 /// Length of a year in `--self-signed-cert-validity`.
 pub const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);

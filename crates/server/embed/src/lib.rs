@@ -40,7 +40,6 @@ mod config;
 mod error;
 mod etcd;
 mod features;
-mod files;
 mod guard;
 mod insight;
 mod lifecycle;
@@ -66,7 +65,6 @@ pub mod binaries {
     pub use crate::budget::{create_budget, start_memory_thread};
     pub use crate::config::load_config;
     pub use crate::etcd::{shutdown_before_exit, start_with_observer};
-    pub use crate::files::{PathResolver, StartupCheckError, check_files};
     pub use crate::lifecycle::StartupPhase;
     pub use crate::options::rotation_settings;
     pub use crate::startup_log::{log_notices, log_shutdown};

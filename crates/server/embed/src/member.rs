@@ -356,7 +356,7 @@ fn bootstrap_cluster(
     options: &mut RuntimeOptions,
     cert_expiry: &Arc<TlsExpiryTracker>,
 ) -> Result<Option<ClientTls>, StartError> {
-    let tls = mainstay_bootstrap::load_peer_client_tls(config, cert_expiry)
+    let tls = mainstay_startup_files::load_peer_client_tls(config, cert_expiry)
         .map_err(|error| StartError::Tls(error.into()))?;
     let Some(outcome) = preflight::bootstrap(config, options)? else { return Ok(tls) };
 

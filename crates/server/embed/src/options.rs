@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_bootstrap::{InitialCluster, tls_settings};
+use mainstay_bootstrap::InitialCluster;
 use mainstay_client_api::{FeatureGateStatus, HttpAccessPolicy, ServerConfig};
 use mainstay_config::{AutoCompactionConfig, Config, FeatureGate, LogRotation, Url};
 use mainstay_connections::Http2Keepalive;
@@ -13,6 +13,7 @@ use mainstay_limits::memory::MemoryBudget;
 use mainstay_logging::{RotationPolicy, json_strings};
 use mainstay_member_runtime::{Bootstrap, RuntimeOptions};
 use mainstay_membership::Member;
+use mainstay_startup_files::tls_settings;
 use mainstay_tls::TlsExpiryTracker;
 
 /// How long a member with a damaged database or WAL tries to repair it from its peers, which may

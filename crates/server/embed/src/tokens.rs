@@ -36,7 +36,7 @@ fn build_login_setup(
     config: &Config,
     limits: &Arc<ClientLimits>,
 ) -> Result<LoginSetup, TokenOptionError> {
-    let (kind, unknown_options) = crate::files::parse_auth_token_flag(config)?;
+    let (kind, unknown_options) = mainstay_startup_files::parse_auth_token_flag(config)?;
     let login = LoginAuthenticator::new(config.auth.bcrypt_cost, Arc::clone(limits));
 
     Ok(match kind {

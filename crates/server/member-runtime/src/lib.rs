@@ -77,7 +77,6 @@ pub use request::{DiskState, LeaseTimes, MemberIdentity, RequestError, RequestFi
 pub use startup::boot::{BootHooks, BootedMember, boot, ensure_no_data_without_log};
 pub use startup::damage_marker;
 pub use startup::error::BootError;
-pub use startup::lost_log_marker::write_lost_log_marker;
 pub use startup::repair::{RepairCounts, boot_with_repair};
 pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 pub use threads::stop::StopReason;

@@ -7,13 +7,14 @@ use mainstay_backend::{Bucket, encode_revision, meta};
 use mainstay_bolt::{Bolt, BoltOptions, BoltReader, WriteBatch};
 use mainstay_env::Disk;
 use mainstay_membership::{ClusterDowngrade, Member, Membership};
+use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::limits::REVISION_MAX;
 use mainstay_types::{Revision, Version};
 
 use crate::error::SnapshotFileError;
 use crate::initial_members::InitialMembers;
 use crate::migrate::{OLDEST_SCHEMA, VersionRowChange, plan_migration};
-use crate::restore::RestoreSummary;
+use crate::restore::{AlarmPolicy, RestoreSummary};
 use crate::validate_rows::{
     BucketSummary, KeyRowValidator, check_non_key_buckets, check_required_buckets, read_rows,
 };
@@ -26,7 +27,7 @@ pub(crate) struct RewriteOptions<'a> {
     pub(crate) bump_revision: u64,
     /// The minimum revision after the restore.
     pub(crate) revision_min: i64,
-    pub(crate) drop_alarms: bool,
+    pub(crate) alarms: AlarmPolicy,
     /// The schema version to migrate to, or `None` to keep the current one.
     pub(crate) target_version: Option<Version>,
 }
@@ -50,8 +51,12 @@ pub(crate) fn rewrite_db(
     let increment =
         options.bump_revision.max(required_revision_bump(latest_revision, options.revision_min));
     let bumped_revision = bump_revision(latest_revision, increment, &mut batch)?;
-    if options.drop_alarms {
-        drop_alarms(&reader, &mut batch)?;
+    match options.alarms {
+        AlarmPolicy::Keep => {}
+        AlarmPolicy::RejectCorrupt if summary.alarm == Some(AlarmType::Corrupt) => {
+            return Err(SnapshotFileError::CorruptAlarm);
+        }
+        AlarmPolicy::RejectCorrupt | AlarmPolicy::Drop => drop_alarms(&reader, &mut batch)?,
     }
 
     // A restore always writes the `term` row, so even a 3.4 database ends up with the 3.5 schema.
@@ -69,13 +74,13 @@ pub(crate) fn rewrite_db(
         bumped_revision,
         schema_before,
         schema,
-        alarm: summary.alarm.filter(|_| !options.drop_alarms),
+        alarm: summary.alarm,
         may_accept_old_members: options.initial_members.may_accept_members_of(&old_cluster),
     })
 }
 
 /// Reads the members of the snapshot. Damaged rows are skipped, because the restore replaces them.
-fn read_old_members(reader: &BoltReader) -> Result<Membership, SnapshotFileError> {
+pub(crate) fn read_old_members(reader: &BoltReader) -> Result<Membership, SnapshotFileError> {
     let mut membership = Membership::default();
     for (key, value) in read_rows(reader, Bucket::Members)? {
         let _ = membership.load_member(&key, &value);

@@ -68,6 +68,23 @@ pub enum SnapshotFileError {
     /// The file is a valid bolt file, but lacks this etcd bucket.
     #[error("the file has no bucket {0:?}, so the file is not a snapshot from etcd")]
     NotEtcd(String),
+    /// The snapshot has a CORRUPT alarm, which the caller does not accept.
+    #[error("the data was saved during a CORRUPT alarm, so it may be wrong")]
+    CorruptAlarm,
+    /// The database is in a data directory whose member has found damage that cannot be located.
+    #[error(
+        "{}: its member detected damage, and no checksums remain to locate it. Use another member \
+         or a backup. To accept values that may be wrong, copy the data directory and then remove \
+         {}",
+        db.display(),
+        marker.display()
+    )]
+    DamageMarker {
+        /// The database.
+        db: PathBuf,
+        /// The damage marker.
+        marker: PathBuf,
+    },
     /// Bumping the revision would exceed the maximum revision.
     #[error("revision {latest} cannot be raised by {increment}: the result would be too large")]
     Bump {

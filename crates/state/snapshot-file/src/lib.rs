@@ -14,11 +14,13 @@
 //! This crate works offline, and accesses files only through `mainstay_env::Disk`. It knows nothing
 //! about running members, the network or command-line parsing. Start reading at `restore.rs`.
 
+mod contents;
 mod convert;
 mod copy;
 mod db;
 mod error;
 mod initial_members;
+mod member_db;
 mod migrate;
 mod restore;
 mod staging;
@@ -27,13 +29,15 @@ mod unused_revision;
 mod validate_rows;
 mod wal;
 
+pub use contents::{read_alarm, read_members, scan_changes};
 pub use convert::{into_db, into_snapshot};
 pub use copy::checksum_matches;
 pub use db::{VerifiedDatabase, verify};
 pub use error::SnapshotFileError;
 pub use initial_members::{InitialMembers, InitialMembersError};
+pub use member_db::{check_damage_marker, verify_page_checksums};
 pub use migrate::{TargetVersionError, parse_target_version};
-pub use restore::{RestoreEvent, RestoreOptions, RestoreSummary, restore};
+pub use restore::{AlarmPolicy, RestoreEvent, RestoreOptions, RestoreSummary, restore};
 pub use staging::{STAGING_DIR, STAGING_SUFFIX};
 pub use status::{SnapshotStatus, read_latest_revision, read_status};
 pub use unused_revision::choose_unused_revision;

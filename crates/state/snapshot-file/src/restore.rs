@@ -34,12 +34,24 @@ pub struct RestoreOptions<'a> {
     pub bump_revision: u64,
     /// Bump the revision to at least this value. Zero has no effect.
     pub revision_min: i64,
-    /// Remove the alarms, which refer to members of the old cluster.
-    pub drop_alarms: bool,
+    /// What happens to the snapshot's alarms.
+    pub alarms: AlarmPolicy,
     /// The schema and cluster version after the restore, or `None` to keep both.
     pub target_version: Option<Version>,
     /// The options for creating the WAL.
     pub wal: WalOptions,
+}
+
+/// What a restore does with alarms. They name members of the old cluster, but would make the new
+/// one reject writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AlarmPolicy {
+    /// Keep them, as upstream etcd does.
+    Keep,
+    /// Drop NOSPACE, but fail on CORRUPT, because the snapshot may be that of the corrupt member.
+    RejectCorrupt,
+    /// Drop all alarms.
+    Drop,
 }
 
 /// A progress notification from a restore.
@@ -69,7 +81,7 @@ pub struct RestoreSummary {
     pub schema_before: Version,
     /// The schema version of the restored database.
     pub schema: Version,
-    /// The most severe alarm that the restored member inherits from the snapshot.
+    /// The most severe alarm in the snapshot, whether or not it was kept.
     pub alarm: Option<AlarmType>,
     /// Whether the new cluster appears to have the old one's ID, so that old members could rejoin.
     pub may_accept_old_members: bool,
@@ -124,7 +136,7 @@ fn build_data_dir(
         initial_members: options.initial_members,
         bump_revision: options.bump_revision,
         revision_min: options.revision_min,
-        drop_alarms: options.drop_alarms,
+        alarms: options.alarms,
         target_version: options.target_version,
     };
     let summary = rewrite_db(&**disk, &db_path, &rewrite_options)?;

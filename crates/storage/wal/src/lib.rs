@@ -73,6 +73,7 @@
 pub mod convert;
 mod damage;
 mod error;
+pub mod marker;
 mod name;
 mod raw;
 mod record;

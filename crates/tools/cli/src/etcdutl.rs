@@ -164,9 +164,10 @@ pub struct SnapshotRestoreArgs {
     #[arg(long, value_name = "N", default_value = "10737418240")]
     pub initial_memory_map_size: u64,
     /// Increase the revision by N, or with "auto" above every revision that was issued; requires
-    /// --mark-compacted.
-    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_revision_bump)]
-    pub bump_revision: RevisionBump,
+    /// --mark-compacted (default: 0, but auto for one member with Kubernetes' data on a kubeadm
+    /// host).
+    #[arg(long, value_name = "N", value_parser = parse_revision_bump)]
+    pub bump_revision: Option<RevisionBump>,
     /// Mark everything below the increased revision as compacted.
     #[arg(long)]
     pub mark_compacted: bool,

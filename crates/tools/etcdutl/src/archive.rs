@@ -86,7 +86,8 @@ fn export_snapshot(
     }
 
     let position = replay.checkpoint();
-    let has_alarms = !replay.state_machine().alarms().list(0).is_empty();
+    let alarms = replay.state_machine().alarms().list(0);
+    let worst_alarm = alarms.iter().map(pb::AlarmMember::alarm).max();
     let max_revision = reader
         .timelines
         .iter()
@@ -103,8 +104,8 @@ fn export_snapshot(
     let time = format_time(position.time);
     let file = file.display();
     let mut text = format!("exported revision {} of {time} to {file}", position.revision);
-    if has_alarms {
-        text.push_str("; its alarms are dropped");
+    if let Some(alarm) = worst_alarm {
+        text += &format!("; its {} alarm is dropped", alarm.as_str_name());
     }
     if new_revision > position.revision {
         text += &format!(
@@ -114,7 +115,9 @@ fn export_snapshot(
     }
     let json =
         JsonObjectBuilder::default().number("revision", position.revision).text("time", &time);
-    print_result(context, json.number("newRevision", new_revision), &text);
+    let alarm_name = worst_alarm.map_or("", |alarm| alarm.as_str_name());
+    let json = json.number("newRevision", new_revision).text("alarm", alarm_name);
+    print_result(context, json, &text);
     Ok(())
 }
 

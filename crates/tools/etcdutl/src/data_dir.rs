@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backend::bolt::{Bolt, BoltOptions, BoltReader, ChecksumLocation, ChecksumState};
+use mainstay_backend::bolt::{Bolt, BoltOptions, BoltReader, ChecksumLocation};
 use mainstay_cli::args::ExtraArgs;
 use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, File, LockKind, OpenMode};
+use mainstay_snapshot_file::check_damage_marker;
 pub(crate) use mainstay_types::DataDir;
 use mainstay_wal::{SnapshotRecord, valid_snapshots};
 
@@ -228,7 +229,7 @@ pub(crate) fn open_member_db(
     context: &EtcdutlContext<'_>,
     path: &Path,
 ) -> Result<BoltReader, EtcdutlFailure> {
-    check_damage_marker(context, path)?;
+    check_damage_marker(&context.disk, path).map_err(to_failure)?;
     let checksums = checksum_path(path);
     match ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksums) {
         Some(location) => {
@@ -246,7 +247,7 @@ pub(crate) fn open_member_db_for_changes(
     context: &EtcdutlContext<'_>,
     path: &Path,
 ) -> Result<Bolt, EtcdutlFailure> {
-    check_damage_marker(context, path)?;
+    check_damage_marker(&context.disk, path).map_err(to_failure)?;
     let checksums =
         ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksum_path(path));
     Bolt::open_with_checksums(
@@ -258,51 +259,6 @@ pub(crate) fn open_member_db_for_changes(
         &mut |_, _| {},
     )
     .map_err(to_failure)
-}
-
-/// Verifies the pages of a database against the checksums in its data directory, if there are any.
-pub(crate) fn verify_page_checksums(
-    context: &mut EtcdutlContext<'_>,
-    db: &Path,
-) -> Result<(), mainstay_backend::bolt::Error> {
-    let Some(location) =
-        ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksum_path(db))
-    else {
-        return Ok(());
-    };
-
-    context.start_progress("comparing the pages with their checksums", db, 1);
-    let (reader, _) = BoltReader::open_with_checksums(&*context.disk, db, &location)?;
-    reader.scrub(0, u64::MAX)?;
-    Ok(())
-}
-
-/// Rejects a database that has a damage marker, unless valid checksums can locate the damage. The
-/// checksums may be outdated after a full disk or a power failure.
-pub(crate) fn check_damage_marker(
-    context: &EtcdutlContext<'_>,
-    db: &Path,
-) -> Result<(), EtcdutlFailure> {
-    let checksums = checksum_path(db);
-    let marker = DataDir::from_db(db).damage_marker();
-    if !db.ends_with("db") || !matches!(context.disk.metadata(&marker), Ok(Some(_))) {
-        return Ok(());
-    }
-
-    if let Some(location) = ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksums)
-        && let (_, ChecksumState::Valid) =
-            BoltReader::open_with_checksums(&*context.disk, db, &location).map_err(to_failure)?
-    {
-        return Ok(());
-    }
-
-    Err(EtcdutlFailure::error(format!(
-        "{}: its member detected damage, and no checksums remain to locate it. Use another \
-         member or a backup. To accept values that may be wrong, copy the data directory and \
-         then remove {}",
-        db.display(),
-        marker.display()
-    )))
 }
 
 /// Returns the path of the page checksum file for a member's database.

@@ -3,6 +3,7 @@
 mod next_steps;
 mod peers;
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use mainstay_cli::etcdutl::{self, RevisionBump, SnapshotFileArgs};
@@ -10,16 +11,21 @@ use mainstay_cli::json::{Json, JsonObjectBuilder};
 use mainstay_cli::table::format_table;
 use mainstay_env::Clock as _;
 use mainstay_snapshot_file::{
-    InitialMembers, RestoreEvent, RestoreOptions, RestoreSummary, SnapshotFileError,
-    SnapshotStatus, choose_unused_revision, parse_target_version, read_latest_revision,
+    AlarmPolicy, InitialMembers, RestoreEvent, RestoreOptions, RestoreSummary, SnapshotFileError,
+    SnapshotStatus, check_damage_marker, choose_unused_revision, parse_target_version,
+    read_latest_revision, scan_changes, verify_page_checksums,
 };
 use mainstay_types::{DataDir, Version, format_bytes};
 use mainstay_wal::WalOptions;
 
 use crate::context::OutputFormat;
-use crate::data_dir::{check_damage_marker, to_failure, verify_page_checksums};
+use crate::data_dir::to_failure;
 use crate::encryption::PlaintextSnapshot;
 use crate::{EtcdutlContext, EtcdutlFailure};
+
+const DEFAULT_BUMP_NOTE: &str = "\
+note: this is Kubernetes' data on a kubeadm host, so the revision was raised. Otherwise API servers \
+and kubelets would keep the state from before the restore. --bump-revision 0 turns this off";
 
 /// Prints the hash, revision, key count and size of a snapshot file.
 ///
@@ -120,7 +126,7 @@ pub fn restore(
         args.initial_cluster_token.as_str(),
     )
     .map_err(to_failure)?;
-    if args.bump_revision == RevisionBump::Auto && initial_members.members().len() > 1 {
+    if args.bump_revision == Some(RevisionBump::Auto) && initial_members.members().len() > 1 {
         return Err(EtcdutlFailure::bad_args(
             "--bump-revision=auto would give each member a different revision; restore one member \
              and add the others, or pass the same number for all members",
@@ -131,8 +137,9 @@ pub fn restore(
         PlaintextSnapshot::prepare(&flags.file, args.file.encryption_provider_config.as_deref())?;
     if args.skip_hash_check {
         // Without these checks, the restored member would serve data from damaged pages.
-        check_damage_marker(context, &plaintext.path)?;
-        verify_page_checksums(context, &plaintext.path).map_err(|error| {
+        check_damage_marker(&context.disk, &plaintext.path).map_err(to_failure)?;
+        context.start_progress("comparing the pages with their checksums", &plaintext.path, 1);
+        verify_page_checksums(&context.disk, &plaintext.path).map_err(|error| {
             EtcdutlFailure::error(format!(
                 "{error}; keep this file, and restore a backup instead, or stop the member and \
                  run `etcdutl repair`"
@@ -149,15 +156,23 @@ pub fn restore(
         Err(_) => flags.wal_dir.components().collect(),
     };
 
+    let is_bumped_by_default = args.bump_revision.is_none()
+        && initial_members.members().len() == 1
+        && next_steps::is_kubeadm_host(context)
+        && has_kubernetes_data(context, &plaintext.path);
+    let default_bump =
+        if is_bumped_by_default { RevisionBump::Auto } else { RevisionBump::Amount(0) };
+    let bump = args.bump_revision.unwrap_or(default_bump);
+
     let options = RestoreOptions {
         snapshot: &plaintext.path,
         data_dir: &data_dir,
         wal_dir: Some(&wal_dir),
         initial_members: &initial_members,
         skip_hash_check: args.skip_hash_check,
-        bump_revision: resolve_revision_bump(context, args.bump_revision, &plaintext.path)?,
+        bump_revision: resolve_revision_bump(context, bump, &plaintext.path)?,
         revision_min: 0,
-        drop_alarms: false,
+        alarms: AlarmPolicy::Keep,
         target_version: flags.target,
         wal: WalOptions::default(),
     };
@@ -168,8 +183,23 @@ pub fn restore(
     .map_err(to_failure)?;
 
     context.info("restored snapshot", flags.log_fields());
+    if is_bumped_by_default {
+        context.print_error(DEFAULT_BUMP_NOTE);
+    }
     next_steps::print_advice(context, &flags.data_dir, &summary);
     Ok(())
+}
+
+/// Returns whether a snapshot has a key of Kubernetes. If it is damaged, the restore reports that.
+fn has_kubernetes_data(context: &EtcdutlContext<'_>, snapshot: &Path) -> bool {
+    let find_key = |key: &[u8], _: Option<&[u8]>| {
+        if key.starts_with(b"/registry/") {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    };
+    scan_changes(&*context.disk, snapshot, find_key).unwrap_or(false)
 }
 
 /// Returns the amount to add to the revision of `snapshot`.
@@ -213,7 +243,7 @@ impl RestoreFlags {
         let [file] = args.file.args.as_slice() else {
             return Err(EtcdutlFailure::bad_args("snapshot restore requires exactly one argument"));
         };
-        let is_bumped = args.bump_revision != RevisionBump::Amount(0);
+        let is_bumped = args.bump_revision.is_some_and(|bump| bump != RevisionBump::Amount(0));
         if is_bumped != args.mark_compacted {
             return Err(EtcdutlFailure::bad_args(
                 "--mark-compacted required if --revision-bump > 0",

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mainstay_interop::{FakeKubelet, TestDirectory, free_ports, mainstay_binary};
 use mainstay_testing::ca::{TestCa, replace_file};
-use mainstay_testing::{MemberPorts, TIMEOUT, until};
+use mainstay_testing::{MemberPorts, TIMEOUT, unshare_command, until};
 use rcgen::{DnType, ExtendedKeyUsagePurpose};
 
 use crate::long_timeouts;
@@ -80,6 +80,42 @@ pub(crate) fn assert_rejected(command: &mut Command, reason: &str) {
             && no_change_messages.iter().any(|message| stderr.contains(message)),
         "{reason}: {stderr}"
     );
+}
+
+/// Kills a restore at each step in turn, and then its undo at each step. Checks that the member has
+/// its original data every time.
+pub(crate) fn check_undo_after_each_step(
+    directory: &Path,
+    restore_command: impl Fn() -> Command,
+    undo_command: impl Fn() -> Command,
+    etcdctl: impl Fn(&[&str]) -> String,
+) {
+    // The binary kills itself once after each step, and records that in the given directory.
+    let is_killed = |mut command: Command, kills_dir: &str| {
+        let kills_dir = directory.join(kills_dir);
+        fs::create_dir_all(&kills_dir).expect("create the directory");
+        let output = run(command.env("MAINSTAY_OPERATOR_CRASHES", kills_dir));
+        assert!(matches!(output.status.code(), Some(0) | None), "{output:?}");
+        output.status.code().is_none()
+    };
+
+    for step in 0.. {
+        let value = format!("original-{step}");
+        etcdctl(&["put", "key", &value]);
+        let is_restore_killed = is_killed(restore_command(), "restore-kills");
+        while is_killed(undo_command(), &format!("undo-kills-{step}")) {}
+        assert_eq!(etcdctl(&["get", "key", "--print-value-only"]).trim(), value);
+
+        if !is_restore_killed {
+            return assert!(step >= 5, "the restore was killed only {step} times");
+        }
+    }
+}
+
+/// Returns whether a member's data was set aside in `data_dir`.
+pub(crate) fn has_old_data(data_dir: &Path) -> bool {
+    let mut entries = fs::read_dir(data_dir).expect("list the directory").flatten();
+    entries.any(|entry| entry.path().join("member/snap/db").exists())
 }
 
 /// A simulated kubeadm node that runs the manifest from `deploy/`.
@@ -161,7 +197,7 @@ impl KubeadmNode {
         self.etcdctl(&["alarm", "list"]);
     }
 
-    /// Restores a snapshot, and returns the script's stderr.
+    /// Restores a snapshot, and returns the script's output.
     fn restore(&self, snapshot: &Path) -> String {
         let output = run(script_command("kubeadm-restore.sh", &self.root).arg(snapshot));
         assert!(
@@ -170,7 +206,7 @@ impl KubeadmNode {
             to_string_lossy(&output.stderr),
             self.kubelet.log("etcd")
         );
-        to_string_lossy(&output.stderr)
+        to_string_lossy(&output.stdout)
     }
 }
 
@@ -237,7 +273,7 @@ fn kubeadm_scripts_back_up_over_mutual_tls_and_restore_in_place() {
     let secret = node.etcdctl(&["get", SECRET_KEY, "--print-value-only"]);
     assert!(secret.contains("password=opensesame"), "{secret}");
     assert_eq!(node.etcdctl(&["get", "later"]), "", "this key was written after the backup");
-    assert!(node.root.join("var/lib/etcd-backup/member/snap/db").exists(), "the old data is kept");
+    assert!(has_old_data(&node.root.join("var/lib/etcd")), "the old data is kept");
 }
 
 #[test]
@@ -293,16 +329,21 @@ fn kubeadm_restore_resets_host_path_and_disarms_nospace() {
     let trailing_slash_manifest =
         edited_manifest.replace("--data-dir=/var/lib/etcd", "--data-dir=/var/lib/etcd/");
     node.replace_manifest(&trailing_slash_manifest.replace("    - --quota-backend-bytes=1\n", ""));
-    let stderr = node.restore(&snapshot);
-    assert!(stderr.contains("NOSPACE alarm, which is disarmed"), "{stderr}");
+    node.etcdctl(&["alarm", "disarm"]);
+    node.etcdctl(&["put", "later", "1"]);
+    let stdout = node.restore(&snapshot);
+    assert!(stdout.contains("NOSPACE alarm is dropped"), "{stdout}");
     node.put();
     assert_eq!(
         fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists"),
         original_manifest
     );
     assert!(!node.root.join("var/lib/etcd-from-backup/member").exists());
-    assert!(node.root.join("var/lib/etcd-backup/member-of-etcd-from-backup/snap/db").exists());
     assert!(snapshot.exists(), "the snapshot stays where it is");
+
+    run_ok(script_command("kubeadm-restore.sh", &node.root).arg("--undo"));
+    assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
+    assert!(node.root.join("var/lib/etcd-from-backup/member").exists());
 }
 
 #[test]
@@ -329,10 +370,7 @@ fn kubeadm_restore_requires_data_dir_flag_if_manifest_uses_other_dir() {
         original_manifest
     );
     assert_eq!(node.etcdctl(&["get", "early"]), "early\n1\n");
-    assert_eq!(
-        fs::read_dir(node.root.join("var/lib/etcd-backup")).expect("list the directory").count(),
-        3
-    );
+    assert!(has_old_data(&node.root.join("var/lib/etcd-backup")));
 }
 
 /// Checks that invalid restore commands fail and leave the node unchanged.
@@ -340,14 +378,14 @@ fn check_rejected_restores(node: &KubeadmNode, directory: &Path, snapshot: &Path
     let pid = node.kubelet.pid("etcd");
     let manifest = fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists");
     let restore_command = || script_command("kubeadm-restore.sh", &node.root);
-    assert_rejected(restore_command().arg("/nowhere.db"), "cannot be read");
+    assert_rejected(restore_command().arg("/nowhere.db"), "cannot read /nowhere.db");
 
     let mut bytes = fs::read(snapshot).expect("read the file");
     let offset = bytes.len() - 40;
     bytes[offset] ^= 1;
     let damaged_snapshot = directory.join("flipped.db");
     fs::write(&damaged_snapshot, bytes).expect("write the file");
-    assert_rejected(restore_command().arg(&damaged_snapshot), "cannot be restored");
+    assert_rejected(restore_command().arg(&damaged_snapshot), "does not match its checksum");
 
     for args in [&["--data-dir", "relative", "x"][..], &["--to", "/x", "x"], &["--what", "x"]] {
         let output = run(restore_command().args(args));
@@ -363,7 +401,7 @@ fn check_rejected_restores(node: &KubeadmNode, directory: &Path, snapshot: &Path
 }
 
 #[test]
-fn kubeadm_restore_prints_rollback_commands_if_member_does_not_start() {
+fn kubeadm_restore_can_be_undone_if_member_does_not_start() {
     let directory = TestDirectory::new("kubeadm-back");
     let node = KubeadmNode::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
@@ -379,12 +417,84 @@ fn kubeadm_restore_prints_rollback_commands_if_member_does_not_start() {
     let stderr = to_string_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
 
-    let (_, rollback_script) =
-        stderr.split_once("to roll back, run:\n").expect("the script prints rollback commands");
-    assert!(
-        Command::new("bash").args(["-euc", rollback_script]).status().expect("bash runs").success()
-    );
+    assert!(stderr.contains("run: cluster-restore.sh --undo"), "{stderr}");
+
     let kubelet = FakeKubelet::start(&root, &directory.path().join("second"));
     let node = KubeadmNode { root, client_url, kubelet };
+    run_ok(script_command("cluster-restore.sh", &node.root).arg("--undo"));
     assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build, which can kill itself")]
+fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
+    let directory = TestDirectory::new("kubeadm-undo");
+    let node = KubeadmNode::new(directory.path());
+    node.put();
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+    node.restore(&snapshot);
+
+    let command_with = |arg: &Path| {
+        let mut command = script_command("cluster-restore.sh", &node.root);
+        command.arg(arg);
+        command
+    };
+    check_undo_after_each_step(
+        directory.path(),
+        || command_with(&snapshot),
+        || command_with(Path::new("--undo")),
+        |args| node.etcdctl(args),
+    );
+}
+
+/// cron and Red Hat's `sudo` leave `/usr/local/bin` out of `PATH`.
+#[test]
+fn scripts_find_tools_next_to_them() {
+    let directory = TestDirectory::new("kubeadm-path");
+    let node = KubeadmNode::new(directory.path());
+    node.put();
+    let script = directory.path().join("kubeadm-backup.sh");
+    fs::write(&script, include_str!("../../../../../deploy/kubeadm-backup.sh")).unwrap();
+    let operator = mainstay_binary("mainstay-operator");
+    std::os::unix::fs::symlink(operator, directory.path().join("mainstay-operator")).unwrap();
+
+    let timeout = format!("{}s", TIMEOUT.as_secs());
+    let mut command = Command::new("/bin/sh");
+    command.env_clear().env("PATH", "/usr/bin:/bin");
+    command.env("ETCDCTL_DIAL_TIMEOUT", &timeout).env("ETCDCTL_COMMAND_TIMEOUT", &timeout);
+    run_ok(command.arg(script).arg("--root").arg(&node.root).arg(directory.path().join("etcd.db")));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn etcdutl_raises_revision_by_default_only_for_kubernetes_data_on_kubeadm_host() {
+    let directory = TestDirectory::new("kubeadm-bump");
+    let node = KubeadmNode::new(directory.path());
+    for (key, file) in [("other", "other.db"), ("/registry/pods/a", "kubernetes.db")] {
+        node.etcdctl(&["put", key, "1"]);
+        run_ok(script_command("kubeadm-backup.sh", &node.root).arg(directory.path().join(file)));
+    }
+
+    let two_members = "--initial-cluster=default=http://localhost:2380,b=http://b:2380";
+    for (index, (etc_dir, args, should_bump)) in [
+        ("node/etc", "kubernetes.db".to_owned(), true),
+        ("node/etc", "kubernetes.db --bump-revision 0".to_owned(), false),
+        ("node/etc", format!("kubernetes.db {two_members}"), false),
+        ("node/etc", "other.db".to_owned(), false),
+        ("node/var", "kubernetes.db".to_owned(), false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let script = format!(
+            "mount --bind {etc_dir} /etc && $0 snapshot restore {args} --data-dir {index} 2>&1"
+        );
+        let mut command = unshare_command(&["--mount"]);
+        command.args(["sh", "-c", &script]).arg(mainstay_binary("etcdutl"));
+        let output = run_ok(command.current_dir(directory.path()));
+        for text in ["bumping latest revision", "--bump-revision 0 turns this off"] {
+            assert_eq!(output.contains(text), should_bump, "{etc_dir}, {args}: {output}");
+        }
+    }
 }

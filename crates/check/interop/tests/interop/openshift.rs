@@ -19,6 +19,7 @@ use mainstay_interop::{
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{MemberPorts, until};
 
+use crate::kubeadm::{has_old_data, run_ok};
 use crate::long_timeouts;
 
 /// Per-step timeout for restores that are expected to time out. It must be long enough for the
@@ -118,7 +119,7 @@ impl ControlPlaneHost {
         let template = include_str!("../../../../../deploy/restore-etcd-pod.yaml");
         let tls_flag_substrings = ["-cert", "-key-file", "-ca-file"];
         let lines = template.lines().filter(|line| {
-            !(line.trim_start().starts_with("--")
+            !(line.trim_start().starts_with("- --")
                 && tls_flag_substrings.iter().any(|substring| line.contains(substring)))
         });
         lines
@@ -128,7 +129,7 @@ impl ControlPlaneHost {
             .replace("https://192.0.2.10:2379", &self.client_url())
             .replace("https://192.0.2.10:2380", &self.peer_url())
             .replace("node-1", &self.name)
-            .replace("exec etcd", &format!("exec etcd {LONG_ELECTION_TIMEOUT_FLAG}"))
+            .replace("    - etcd\n", &format!("    - etcd\n    - {LONG_ELECTION_TIMEOUT_FLAG}\n"))
     }
 
     /// Starts the host's member by writing etcd's static pod manifest and resources.
@@ -340,8 +341,7 @@ fn expected_restore_lines() -> Vec<String> {
     ] {
         lines.push(format!("Waiting for container {name} to stop"));
     }
-    lines.push("Moving etcd data-dir /var/lib/etcd/member to /var/lib/etcd-backup".to_owned());
-    lines.push("starting restore-etcd static pod".to_owned());
+    lines.push("starting etcd-pod.yaml".to_owned());
     for name in OTHER_PODS {
         lines.push(format!("starting {name}-pod.yaml"));
         lines.push(format!("static-pod-resources/{name}-pod-10/{name}-pod.yaml"));
@@ -422,6 +422,12 @@ fn cluster_restore_script_recovers_three_hosts_from_one_backup() {
     hosts[0].run_etcdctl(&["put", "later", "1"]);
     hosts[0].run_etcdctl(&["del", "load/00000000"]);
 
+    let stderr = to_text(&hosts[0].restore(&backup_dir, &["--yes"]).stderr);
+    assert!(
+        stderr.contains(&hosts[2].peer_url()) && stderr.contains("running-members"),
+        "{stderr}"
+    );
+
     // The operator stops the pods of the other hosts and deletes their data.
     for host in &hosts[1..] {
         fs::remove_file(host.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml")))
@@ -434,9 +440,9 @@ fn cluster_restore_script_recovers_three_hosts_from_one_backup() {
     assert_lines_in_order(&to_text(&output.stdout), &expected_restore_lines());
     assert_eq!(
         to_text(&output.stdout).lines().filter(|line| line.ends_with("complete")).count(),
-        7
+        6
     );
-    assert!(hosts[0].path("var/lib/etcd-backup/member/wal").is_dir(), "the old data is kept");
+    assert!(has_old_data(&hosts[0].path("var/lib/etcd")), "the old data is kept");
 
     let listing = hosts[0].run_etcdctl(&["get", "", "--prefix", "--keys-only"]);
     let keys: Vec<&str> = listing.lines().filter(|line| !line.is_empty()).collect();
@@ -610,6 +616,8 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
         .expect("the directory is created");
     let line = "export ETCDCTL_CACERT=\"/etc/kubernetes/static-pod-certs/ca.crt\"\n";
     fs::write(env_file, line).expect("the file is writable");
+    fs::write(host.path(&format!("{RESOURCES_DIR}/etcd-certs/ca.crt")), "")
+        .expect("it is writable");
 
     let files_before = host.file_sizes();
     let container_pids = || {
@@ -652,30 +660,23 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
     let restore = |backup_dir: &Path| host.restore(backup_dir, &[]);
 
     // The script translates the certificate's path in the pod to its path on the host.
-    assert_rejected(
-        restore(&valid_backup),
-        "static-pod-resources/etcd-certs/ca.crt, which cannot be read",
-    );
-    assert_rejected(restore(&directory.path().join("missing")), "is not a directory");
+    let ca_file = host.path(&format!("{RESOURCES_DIR}/etcd-certs/ca.crt"));
+    fs::remove_file(&ca_file).expect("the file exists");
+    let output = restore(&valid_backup);
+    fs::write(&ca_file, "").expect("the file is writable");
+    assert_rejected(output, "static-pod-resources/etcd-certs/ca.crt, which cannot be read");
+    assert_rejected(restore(&directory.path().join("missing")), "cannot read");
     assert_rejected(
         restore(&write_backup("no-db", &[], &[&tarball_bytes])),
-        "has 0 files snapshot_*.db",
+        "has no file snapshot_*.db",
     );
     assert_rejected(
         restore(&write_backup("two-dbs", &[&snapshot_bytes, &snapshot_bytes], &[&tarball_bytes])),
-        "has 2 files snapshot_*.db",
-    );
-    assert_rejected(
-        restore(&write_backup("no-tar", &[&snapshot_bytes], &[])),
-        "has 0 files static_kuberesources_*.tar.gz",
-    );
-    assert_rejected(
-        restore(&write_backup("two-tars", &[&snapshot_bytes], &[&tarball_bytes, &tarball_bytes])),
-        "has 2 files static_kuberesources",
+        "static_kuberesources_1.tar.gz is missing",
     );
     assert_rejected(
         restore(&write_backup("flipped", &[&corrupt_db], &[&tarball_bytes])),
-        "cannot be restored",
+        "cannot restore",
     );
     assert_rejected(
         restore(&write_backup(
@@ -683,7 +684,7 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
             &[&snapshot_bytes[..snapshot_bytes.len() / 2]],
             &[&tarball_bytes],
         )),
-        "cannot be restored",
+        "cannot restore",
     );
     assert_rejected(
         restore(&write_backup(
@@ -723,44 +724,15 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
     assert_eq!((host.file_sizes(), container_pids()), (files_before.clone(), pids_before.clone()));
 }
 
-/// Runs the commands that the script has printed to undo its changes.
-fn run_undo_commands(output: &Output) {
+/// Checks that a restore has failed, and undoes it as its error says.
+fn undo(host: &ControlPlaneHost, output: &Output) {
     let stderr = to_text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    let (_, undo_commands) =
-        stderr.split_once("to roll back, run:\n").expect("the script prints undo commands");
-    let status = Command::new("bash").args(["-euc", undo_commands]).status().expect("bash runs");
-    assert!(status.success(), "{undo_commands}");
+    assert!(stderr.contains("run: cluster-restore.sh --undo"), "{stderr}");
+    run_ok(host.script_command("cluster-restore.sh").arg("--undo"));
 }
 
-/// Kills a restore while it waits for a container. The script cannot print its undo commands then,
-/// so they must be in the `go-back.sh` file that it has written.
-fn check_killed_restore(host: &ControlPlaneHost, backup_dir: &Path) {
-    let etcd_manifest = host.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml"));
-    assert!(etcd_manifest.is_file());
-    let mut child = host
-        .script_command("cluster-restore.sh")
-        .arg(backup_dir)
-        .stdout(Stdio::null())
-        .spawn()
-        .expect("bash runs");
-    until("etcd is stopped", || !etcd_manifest.exists());
-    child.kill().expect("the script is still running");
-    child.wait().expect("the child can be waited for");
-
-    let attempts = fs::read_dir(host.path("etc/kubernetes/manifests-stopped"))
-        .expect("the directory is readable");
-    let undo_scripts: Vec<PathBuf> = attempts
-        .flatten()
-        .map(|attempt| attempt.path().join("go-back.sh"))
-        .filter(|path| path.is_file())
-        .collect();
-    assert_eq!(undo_scripts.len(), 1, "{undo_scripts:?}");
-    let status = Command::new("bash").arg("-e").arg(&undo_scripts[0]).status().expect("bash runs");
-    assert!(status.success() && etcd_manifest.is_file() && !undo_scripts[0].exists());
-}
-
-/// Checks that a restore times out on a container that ignores SIGTERM, and can be rolled back.
+/// Checks that a restore times out on a container that ignores SIGTERM, and can be undone.
 fn check_restore_with_unstoppable_container(host: &ControlPlaneHost, backup_dir: &Path) {
     let manifest = host.path(&format!("{MANIFESTS_DIR}/kube-scheduler-pod.yaml"));
     let unstoppable_command =
@@ -789,8 +761,7 @@ fn check_restore_with_unstoppable_container(host: &ControlPlaneHost, backup_dir:
         to_text(&output.stdout)
     );
 
-    run_undo_commands(&output);
-    check_killed_restore(host, backup_dir);
+    undo(host, &output);
     host.wait_for_pods();
     assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
 
@@ -814,55 +785,29 @@ fn cluster_restore_script_can_be_undone_or_retried_after_partial_failure() {
     // The restored member does not start.
     let broken_pod = directory.path().join("broken.yaml");
     let broken_manifest =
-        host.restore_pod_manifest().replace("exec etcd", "exec etcd --no-such-flag");
+        host.restore_pod_manifest().replace("    - etcd\n", "    - etcd\n    - --no-such=flag\n");
     fs::write(&broken_pod, broken_manifest).expect("the file is writable");
-    let output = host.restore(
-        &backup_dir,
-        &["--timeout", STEP_TIMEOUT_SECS, "--restore-pod", &broken_pod.display().to_string()],
-    );
-    assert!(
-        to_text(&output.stderr).contains("waiting for the restored member"),
-        "{}",
-        to_text(&output.stderr)
-    );
-
-    run_undo_commands(&output);
-    for pod_name in OTHER_PODS {
-        assert!(host.path(&format!("{MANIFESTS_DIR}/{pod_name}-pod.yaml")).is_file());
-    }
-    host.wait_for_pods();
-    assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
-
     let run_failing_restore = || {
         let pod_path = broken_pod.display().to_string();
         let output = host
             .restore(&backup_dir, &["--timeout", STEP_TIMEOUT_SECS, "--restore-pod", &pod_path]);
-        assert_eq!(output.status.code(), Some(1), "{}", to_text(&output.stderr));
+        assert!(to_text(&output.stderr).contains("see the member's log"), "{output:?}");
         output
     };
-    // Two consecutive failed restores are undone in reverse order. Each failure waits for a
-    // timeout, so this runs only in soak mode.
-    if mainstay_testing::is_soak() {
-        let first_output = run_failing_restore();
-        let second_output = run_failing_restore();
-        let stderr = to_text(&second_output.stderr);
-        assert!(stderr.contains("an earlier restore did not finish"), "{stderr}");
-        run_undo_commands(&second_output);
-        run_undo_commands(&first_output);
-        host.wait_for_pods();
-        assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
-    }
 
-    // After another failure, a retry with the correct manifest succeeds.
+    // One undo reverts both attempts.
     run_failing_restore();
-    let output = host.restore(&backup_dir, &[]);
-    assert!(output.status.success(), "{}", to_text(&output.stderr));
-    let stdout = to_text(&output.stdout);
-    assert!(
-        stdout
-            .contains("Moving /var/lib/etcd-backup of an earlier restore to /var/lib/etcd-backup-"),
-        "{stdout}"
-    );
+    undo(&host, &run_failing_restore());
     host.wait_for_pods();
-    assert_eq!(host.run_etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "early");
+    assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
+
+    // After another failure, a retry with the correct manifest takes the newer of two backups.
+    host.run_etcdctl(&["del", "later"]);
+    host.run_etcdctl(&["put", "second", "1"]);
+    assert!(host.backup(&backup_dir).status.success());
+    run_failing_restore();
+    let stdout = run_ok(host.script_command("cluster-restore.sh").arg(&backup_dir));
+    assert!(stdout.contains("The newest backup is"), "{stdout}");
+    host.wait_for_pods();
+    assert_eq!(host.run_etcdctl(&["get", "", "--prefix", "--keys-only"]), "early\n\nsecond\n\n");
 }

@@ -287,9 +287,9 @@ fn debian_packages_contain_expected_files_with_valid_checksums() {
     let output_dir = build_package(&directory, "deb", &[]);
     let UnpackedDebianPackage { control_dir, root } = unpack_package(&output_dir, "etcd-client");
     run_for_stdout(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
-    run_for_stdout(
-        Command::new(root.join("usr/bin/mainstay-operator")).args(["kubeadm-restore", "--help"]),
-    );
+    for tool in ["cluster-backup.sh", "cluster-restore.sh", "etcd-dump-logs"] {
+        run_for_stdout(Command::new(root.join("usr/bin").join(tool)).arg("--help"));
+    }
     assert!(root.join("usr/bin/etcdctl").exists() && !root.join("usr/bin/etcd").exists());
     assert!(!control_dir.join("postinst").exists() && !root.join("usr/lib/systemd").exists());
 

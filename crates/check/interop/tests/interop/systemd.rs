@@ -9,7 +9,8 @@ use std::process::Command;
 use mainstay_interop::{TestDirectory, free_ports, mainstay_binary, write_executable_script};
 use mainstay_testing::{MemberPorts, until};
 
-use crate::kubeadm::{assert_rejected, run, run_ok, to_string_lossy};
+use crate::archive::post_json;
+use crate::kubeadm::{assert_rejected, check_undo_after_each_step, run, run_ok, to_string_lossy};
 use crate::long_timeouts;
 
 /// Prints the properties of Debian's unit as systemd 257 does, and starts or stops its process.
@@ -24,7 +25,7 @@ case $1 in
     [ ! -f "$2.properties" ] || cat "$2.properties"
     [ "$2" = etcd ] || exec echo LoadState=not-found
     echo LoadState=loaded
-    echo 'ExecStart={ path=/usr/bin/etcd ; argv[]=/usr/bin/etcd $DAEMON_ARGS ; ignore_errors=no }'
+    echo "ExecStart={ path=etcd ; argv[]=$(command -v etcd) \$DAEMON_ARGS ; ignore_errors=no }"
     echo "Environment=$variables"
     echo "EnvironmentFiles=$PWD/environment (ignore_errors=yes)" ;;
   stop)
@@ -37,6 +38,7 @@ case $1 in
     export $variables
     . ./environment
     [ ! -f before-start ] || . ./before-start
+    [ ! -f pid ] || has_exited "$(cat pid)" || exit 0
     etcd $DAEMON_ARGS >>log 2>&1 </dev/null &
     echo $! >pid
     until etcdctl --endpoints="$ETCD_ADVERTISE_CLIENT_URLS" endpoint health &>/dev/null; do
@@ -127,6 +129,12 @@ impl SystemdHost {
         command
     }
 
+    fn undo_command(&self) -> Command {
+        let mut command = self.command("mainstay-operator");
+        command.args(["systemd-restore", "--undo"]);
+        command
+    }
+
     fn etcdctl(&self, args: &[&str]) -> String {
         let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
         run_ok(command.current_dir(&self.root).args(["--endpoints", &self.client_url]).args(args))
@@ -177,6 +185,7 @@ fn restore_with_unusable_unit_or_snapshot_stops_nothing() {
         ("etcd.properties", "RootDirectory=/jail", "RootDirectory"),
         ("etcd.properties", "ExecStart={ ; argv[]=docker run etcd ; }", "not start etcd directly"),
         ("etcd.properties", "Environment=DAEMON_ARGS=--wal-dir=/wal", "its old log in /wal"),
+        ("etcd.properties", "Environment=DAEMON_ARGS=--auth-token=none", "accept failed-trial"),
         ("backup.db", "damaged", "cannot restore backup.db"),
     ] {
         host.write_file(file, &format!("{text}\n"));
@@ -190,24 +199,79 @@ fn restore_with_unusable_unit_or_snapshot_stops_nothing() {
 }
 
 #[test]
-fn restore_that_member_does_not_serve_fails_with_working_rollback() {
+fn restore_that_member_does_not_serve_fails_and_can_be_undone() {
     let directory = TestDirectory::new("systemd-rollback");
     let host = SystemdHost::with_backup(directory.path());
 
-    for (hook, reason) in [
-        ("exit 1", "cannot start etcd"),
-        ("ETCD_DATA_DIR=default", "does not serve the restored data"),
-    ] {
+    for (hook, reason) in
+        [("exit 1", "cannot start etcd"), ("ETCD_DATA_DIR=default", "does not serve")]
+    {
         host.write_file("before-start", hook);
-        let output = run(host.restore_command().arg("--timeout=1s"));
+        let output = run(host.restore_command().arg("--timeout=10s"));
         let stderr = to_string_lossy(&output.stderr);
         assert!(output.status.code() == Some(1) && stderr.contains(reason), "{stderr}");
 
         host.write_file("before-start", "");
-        let (_, rollback) = stderr.split_once("old data, run:\n").expect("a rollback is printed");
-        run_ok(host.command("bash").args(["-c", rollback]));
+        assert!(stderr.contains("run: mainstay-operator systemd-restore --undo"), "{stderr}");
+        run_ok(&mut host.undo_command());
         assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
     }
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build, which can kill itself")]
+fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
+    let directory = TestDirectory::new("systemd-undo");
+    let host = SystemdHost::with_backup(directory.path());
+    run_ok(&mut host.restore_command());
+
+    check_undo_after_each_step(
+        directory.path(),
+        || host.restore_command(),
+        || host.undo_command(),
+        |args| host.etcdctl(args),
+    );
+}
+
+#[test]
+fn restore_shows_facts_and_applies_alarm_policy() {
+    let directory = TestDirectory::new("systemd-alarms");
+    let host = SystemdHost::with_backup(directory.path());
+    let save_during_alarm = |alarm: &str| {
+        let request = format!(r#"{{"action": "ACTIVATE", "alarm": "{alarm}", "memberID": 1}}"#);
+        let address = host.client_url.trim_start_matches("http://");
+        post_json(address, "/v3/maintenance/alarm", &request);
+        host.etcdctl(&["snapshot", "save", "backup.db"]);
+        host.etcdctl(&["alarm", "disarm"]);
+        host.etcdctl(&["put", "other", "later"]);
+    };
+
+    save_during_alarm("NOSPACE");
+    let stdout = run_ok(&mut host.restore_command());
+    let rows: Vec<Vec<&str>> =
+        stdout.lines().map(|line| line.split_whitespace().collect()).collect();
+    for row in [["Revision", "3", "4"], ["Keys", "1", "2"], ["Members", "node-1", "node-1"]] {
+        assert!(rows.contains(&row.to_vec()), "{stdout}");
+    }
+    assert!(stdout.contains("NOSPACE alarm is dropped"), "{stdout}");
+    host.etcdctl(&["put", "key", "writable"]);
+
+    save_during_alarm("CORRUPT");
+    assert_rejected(host.restore_command().arg("--yes"), "pass --accept corrupt-alarm");
+    run_ok(host.restore_command().args(["--accept", "corrupt-alarm"]));
+    host.etcdctl(&["put", "key", "writable"]);
+}
+
+#[test]
+fn restore_of_bare_database_needs_request() {
+    let directory = TestDirectory::new("systemd-bare");
+    let host = SystemdHost::with_backup(directory.path());
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    fs::copy(host.root.join("data/member/snap/db"), host.root.join("backup.db")).unwrap();
+
+    assert_rejected(&mut host.restore_command(), "pass --accept no-checksum");
+    run_ok(host.restore_command().args(["--accept", "no-checksum"]));
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
 }
 
 #[test]

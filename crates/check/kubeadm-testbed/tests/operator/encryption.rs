@@ -4,7 +4,8 @@ use std::fs;
 
 use mainstay_kubeadm_testbed::{decode_base64, eventually};
 
-use crate::fixture::{ExpectedCondition, OperatorFixture};
+use crate::fixture::{ExpectedCondition, OperatorFixture, print_progress};
+use crate::single_host::guide_command;
 
 /// Type of the status condition for encryption, named as in OpenShift.
 const ENCRYPTED_CONDITION: &str = "Encrypted";
@@ -263,4 +264,24 @@ pub(crate) fn delete_keyring_object(fixture: &mut OperatorFixture) {
         "a key that status.encryption lacks",
     );
     assert!(read_configs() == original_configs);
+}
+
+/// Restores `/root/etcd.db`, which predates the operator, while Secrets are encrypted. Then undoes
+/// that. The status must describe the data both times.
+pub(crate) fn restore_unencrypted_snapshot_and_undo(fixture: &mut OperatorFixture) {
+    fixture.stop_workload();
+    set_encryption_type(fixture, "aescbc");
+    fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, ENCRYPTION_COMPLETED);
+    fixture.create_secret("encrypted");
+
+    let host = &fixture.testbed.hosts[0];
+    print_progress(&host.run(&guide_command("Restore")));
+    fixture.create_secret("plain");
+    assert!(!fixture.has_secret(0, "encrypted"));
+    assert!(!fixture.etcdctl("get /registry/secrets/default/plain").contains("k8s:enc"));
+
+    print_progress(&host.run(&guide_command("Undo the restore")));
+    assert!(fixture.has_secret(0, "encrypted") && !fixture.has_secret(0, "plain"));
+    fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, ENCRYPTION_COMPLETED);
+    fixture.start_workload();
 }

@@ -30,6 +30,7 @@ pub(crate) fn install_operator(fixture: &mut OperatorFixture) {
         assert_eq!(KINDS.map(|(kind, _)| fixture.wait_for_latest_revision(kind)), [1; 4]);
     });
     assert_eq!(restarts, []);
+    fixture.testbed.run_as_admin("kubectl get priorityclass openshift-user-critical");
 
     let output =
         fixture.testbed.hosts[0].run(&format!("{BACKUP_COMMAND} /home/core/assets/backup"));

@@ -6,11 +6,19 @@ use crate::fixture::{NOT_DEGRADED, OperatorFixture, print_progress};
 
 /// Runs `kubeadm-backup.sh`. It needs long timeouts because Mainstay's etcdctl lowers its own
 /// priority, and is therefore slow to connect on a busy machine.
-const BACKUP_COMMAND: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND_TIMEOUT=10m \
+pub(crate) const BACKUP_COMMAND: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND_TIMEOUT=10m \
     ETCDCTL_KEEPALIVE_TIMEOUT=5m kubeadm-backup.sh";
 /// Runs `kubeadm upgrade`, ignoring the preflight checks that cannot pass on the testbed's hosts.
 const UPGRADE_COMMAND: &str = "kubeadm upgrade apply v1.34.3 --yes \
     --ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration";
+
+/// Returns the first shell command under a heading of the guide.
+pub(crate) fn guide_command(heading: &str) -> String {
+    let guide = include_str!("../../../../../docs/kubernetes/kubeadm.md");
+    let (_, section) = guide.split_once(&format!("# {heading}\n")).expect("the heading exists");
+    let (_, block) = section.split_once("```sh\n").expect("the section has a command");
+    block.split_once("```").expect("the block ends").0.to_owned()
+}
 
 /// Sets the etcd image in kubeadm's configuration.
 fn set_kubeadm_etcd_image(fixture: &OperatorFixture, image: &str) {
@@ -91,7 +99,8 @@ pub(crate) fn restore_and_upgrade(fixture: &mut OperatorFixture) {
     assert!(revision_after > revision_before + 1_000, "{revision_before}, then {revision_after}");
     start_sleeping_pod(fixture, 100_001);
 
-    print_progress(&fixture.testbed.hosts[0].run("kubeadm-restore.sh /root/etcd.db"));
+    let host = &fixture.testbed.hosts[0];
+    print_progress(&host.run(&guide_command("Restore")));
     assert!(fixture.has_secret(0, "before") && !fixture.has_secret(0, "after"));
     start_sleeping_pod(fixture, 100_002);
     eventually(
@@ -120,7 +129,7 @@ pub(crate) fn reboot(fixture: &mut OperatorFixture) {
 }
 
 /// Restores to another data directory, as many tutorials suggest. The operator must report this,
-/// and `kubeadm-restore.sh` must move the data back to the standard path.
+/// and `cluster-restore.sh` must move the data back to the standard path.
 pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
     let condition = "DataPathDegraded";
     let other_dir = "/var/lib/etcd-from-backup";
@@ -133,6 +142,7 @@ pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
         format!("etcdctl snapshot restore --data-dir {other_dir} /root/second.db");
     let output = host.run(&format!("script -qec '{restore_command}' /dev/null"));
     assert!(output.contains("`kubeadm upgrade` would silently revert to the old data"), "{output}");
+    assert!(output.contains("so the revision was raised"), "{output}");
 
     host.edit_manifest("etcd", &format!("s# path: /var/lib/etcd$# path: {other_dir}#"));
     // The script can fail if the old member exits while its mounts are being read.
@@ -141,13 +151,11 @@ pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
         output.contains(&format!("\t{other_dir}\t"))
     });
 
-    // Restart the API server, as the guide requires. Its cache may hold a version of the operator's
-    // Lease from after the backup, and every update based on that version would conflict.
-    host.run("pkill -9 -x kube-apiserver || true");
+    // The API server keeps running. It discards its cache only because the revision was raised.
     fixture.wait_for_message("etcd", condition, &format!("node-1 has its data in {other_dir}"));
 
     fixture.create_secret("elsewhere");
-    host.run(&format!("{BACKUP_COMMAND} /root/third.db && kubeadm-restore.sh /root/third.db"));
+    host.run(&format!("{BACKUP_COMMAND} /root/third.db && cluster-restore.sh /root/third.db"));
     fixture.wait_for_condition("etcd", condition, NOT_DEGRADED);
     assert!(fixture.has_secret(0, "elsewhere") && !host.path(other_dir).join("member").exists());
     fixture.start_workload();

@@ -157,7 +157,7 @@ fn only_host_with_newest_copied_volume_offers_restore() {
 fn survivor_offers_recovery_only_if_every_voter_is_accounted_for() {
     let mut view = build_view(VolumeState::Member(7), &[(7, Some(0)), (8, Some(1)), (9, Some(2))]);
     view.quorum = None;
-    let survivor = PeerHostState::Survivor { member: Some(view.members[0]), commit_index: 1 };
+    let survivor = PeerHostState::Survivor { member: Some(view.members[0]), log_end: (1, 1) };
     view.peers = vec![survivor, PeerHostState::Absent, PeerHostState::Discarded];
     let offer = SupervisorWaitReason::QuorumLost(vec![1, 2]);
     assert_eq!(next_step(&view), SupervisorStep::Wait(offer));

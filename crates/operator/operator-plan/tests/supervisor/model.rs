@@ -329,16 +329,16 @@ impl SupervisorModel {
 
     fn probe(&self, world: &World, local_host: usize, peer: usize) -> PeerHostState {
         let host = &world.hosts[peer];
-        let commit_index = u64::from(host.data.as_ref().is_some_and(|data| data.has_write));
+        let last_index = u64::from(host.data.as_ref().is_some_and(|data| data.has_write));
         match host.volume.filter(|_| world.can_reach(local_host, peer)) {
             None if self.is_pod && !host.has_claim => PeerHostState::Absent,
             None | Some(VolumeState::Diverged(_)) => PeerHostState::Unknown,
             Some(VolumeState::New) => PeerHostState::New,
-            Some(VolumeState::OtherAddress(_)) => PeerHostState::OtherAddress(commit_index),
+            Some(VolumeState::OtherAddress(_)) => PeerHostState::OtherAddress(last_index),
             Some(VolumeState::Member(id)) => {
                 let mut members = host.data.iter().flat_map(|data| &data.members);
                 let member = members.find(|member| member.id == id).copied();
-                PeerHostState::Survivor { member, commit_index }
+                PeerHostState::Survivor { member, log_end: (1, last_index) }
             }
             Some(_) => PeerHostState::Unusable,
         }

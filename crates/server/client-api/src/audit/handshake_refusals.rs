@@ -7,14 +7,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mainstay_audit::{AuditLog, AuditRecord, CallProtocol, RequestSummary};
+use mainstay_audit::{AuditLog, AuditRecord, CallProtocol, HANDSHAKE_CALL_NAMES, RequestSummary};
 use mainstay_grpc::Code;
 use mainstay_logging::now_micros;
 use mainstay_types::limits::{AUDIT_REFUSALS_BURST, AUDIT_REFUSALS_INTERVAL};
 use parking_lot::Mutex;
-
-/// Call names of refused client and peer TLS handshakes in the audit log and the audit policy.
-pub const HANDSHAKE_CALL_NAMES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/Handshake"];
 
 /// Rate-limited recorder of refused handshakes. Clones share the limit.
 #[derive(Clone)]

@@ -14,7 +14,7 @@ use mainstay_archive_store::standby::STANDBY_DIR_NAME;
 use mainstay_config::{ArchiveRestoreMode, ClusterState, Config};
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, threads};
-use mainstay_snapshot_file::{InitialMembers, RestoreOptions, choose_unused_revision};
+use mainstay_snapshot_file::{AlarmPolicy, InitialMembers, RestoreOptions, choose_unused_revision};
 use mainstay_types::DataDir;
 use mainstay_wal::WalOptions;
 
@@ -102,7 +102,9 @@ pub(super) fn restore_latest(
         "--archive-restore: the archived cluster has {member_count} members, and the others may \
          still be running: add this member to them, or {advice}"
     );
-    create_member(replay, highest_revision, config).map(drop)
+    create_member(replay, highest_revision, config, AlarmPolicy::RejectCorrupt)
+        .map(drop)
+        .map_err(|error| anyhow::anyhow!("--archive-restore: {error:#}; {advice}"))
 }
 
 /// Returns whether a replay failed only because the store or the encryption keys are unavailable.
@@ -144,6 +146,7 @@ pub(super) fn create_member(
     replay: ArchiveReplay,
     highest_revision: i64,
     config: &Config,
+    alarms: AlarmPolicy,
 ) -> anyhow::Result<String> {
     let peer_urls = url_strings(&config.initial_advertise_peer_urls);
     let cluster_token =
@@ -165,7 +168,7 @@ pub(super) fn create_member(
         skip_hash_check: true,
         bump_revision: 0,
         revision_min: min_revision,
-        drop_alarms: true,
+        alarms,
         target_version: None,
         wal: WalOptions::default(),
     };

@@ -24,6 +24,7 @@ use mainstay_config::Config;
 use mainstay_env::Clock;
 use mainstay_env_os::{OsDisk, threads};
 use mainstay_metrics::MetricsTable;
+use mainstay_snapshot_file::AlarmPolicy;
 use mainstay_types::url::Scheme;
 use tokio::net::TcpListener;
 
@@ -145,7 +146,8 @@ fn follow_until_promoted(
 
     let (replay, highest_revision) =
         standby.into_replay().context("the standby has no database")?;
-    let result = restore::create_member(replay, highest_revision, config);
+    // A promotion is an administrator's request, and an alarm may be the reason for it.
+    let result = restore::create_member(replay, highest_revision, config, AlarmPolicy::Drop);
     // A failed write is harmless, because the result is also logged.
     let _ = match &result {
         Ok(summary) => write!(socket, "{SUCCESS_PREFIX}{summary}"),

@@ -14,12 +14,11 @@ use std::path::{Path, PathBuf};
 
 use mainstay_env::{Disk, OpenMode};
 use mainstay_types::{ClusterId, DataDir, MemberId};
+use mainstay_wal::marker::{MarkerError, read_json_line, write_json_line};
 use serde::{Deserialize, Serialize};
 
 /// Name and version of the file format, written as the first word of the marker.
 const FORMAT: &str = "mainstay-damage-1";
-/// Maximum size of a marker file. A larger file is rejected without being read.
-const MARKER_BYTES_MAX: u64 = 64 << 10;
 /// Maximum length of the stored description. A longer one is truncated.
 const DESCRIPTION_CHARS_MAX: usize = 1024;
 
@@ -36,23 +35,6 @@ pub struct RecordedDamage {
     pub offset: u64,
     /// Human-readable description of the expected and the actual content.
     pub description: String,
-}
-
-/// Reason why a marker file cannot be parsed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum MarkerError {
-    #[error("the file is not a marker")]
-    NotAMarker,
-    #[error("the file does not begin with {0}")]
-    Format(String),
-    #[error("the crc is {computed:08x}, not {stored}")]
-    Crc { computed: u32, stored: String },
-    #[error(transparent)]
-    Utf8(#[from] std::str::Utf8Error),
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
-    #[error(transparent)]
-    Id(#[from] ParseIntError),
 }
 
 /// Result of reading a damage marker.
@@ -104,33 +86,6 @@ pub fn write_marker(disk: &dyn Disk, path: &Path, damage: &RecordedDamage) -> io
     })
 }
 
-/// Durably replaces the file at `path` with one line: `format`, the CRC-32C of `json`, and `json`.
-pub(crate) fn write_json_line(
-    disk: &dyn Disk,
-    path: &Path,
-    format: &str,
-    json: &str,
-) -> io::Result<()> {
-    let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    disk.create_dir_all(directory)?;
-
-    let line = format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
-    let temp_path = path.with_extension("tmp");
-    if disk.metadata(&temp_path)?.is_some() {
-        disk.remove_file(&temp_path)?;
-    }
-    let file = disk.open(&temp_path, OpenMode::CreateNew)?;
-    file.write_at(0, line.as_bytes())?;
-    file.sync()?;
-
-    disk.rename(&temp_path, path)?;
-    disk.sync_dir(directory)?;
-    match directory.parent() {
-        Some(parent) => disk.sync_dir(parent),
-        None => Ok(()),
-    }
-}
-
 /// Reads the marker at `path`.
 ///
 /// # Errors
@@ -143,45 +98,6 @@ pub fn read_marker(disk: &dyn Disk, path: &Path) -> io::Result<DamageMarker> {
             Err(error) => DamageMarker::Unreadable(error.to_string()),
         },
     })
-}
-
-/// Reads the JSON from a file written by [`write_json_line`].
-///
-/// Returns `None` if the file does not exist, and the inner error if it is malformed.
-pub(crate) fn read_json_line(
-    disk: &dyn Disk,
-    path: &Path,
-    format: &str,
-) -> io::Result<Option<Result<String, MarkerError>>> {
-    let Some(metadata) = disk.metadata(path)? else { return Ok(None) };
-    if metadata.is_dir || metadata.len > MARKER_BYTES_MAX {
-        return Ok(Some(Err(MarkerError::NotAMarker)));
-    }
-
-    let mut bytes = vec![0; usize::try_from(metadata.len).unwrap_or_default()];
-    disk.open(path, OpenMode::Read)?.read_exact_at(0, &mut bytes)?;
-    Ok(Some(parse_checksummed_line(&bytes, format)))
-}
-
-fn parse_checksummed_line(bytes: &[u8], expected_format: &str) -> Result<String, MarkerError> {
-    let text = std::str::from_utf8(bytes)?;
-    let mut fields = text.trim_end_matches('\n').splitn(3, ' ');
-    let format = fields.next();
-    let crc_hex = fields.next();
-    let json = fields.next().unwrap_or_default();
-    if format != Some(expected_format) {
-        return Err(MarkerError::Format(expected_format.to_owned()));
-    }
-
-    let stored_crc = crc_hex.and_then(|crc_hex| u32::from_str_radix(crc_hex, 16).ok());
-    let computed_crc = crc32c::crc32c(json.as_bytes());
-    if stored_crc != Some(computed_crc) {
-        return Err(MarkerError::Crc {
-            computed: computed_crc,
-            stored: crc_hex.unwrap_or_default().to_owned(),
-        });
-    }
-    Ok(json.to_owned())
 }
 
 fn parse_damage(json: &str) -> Result<RecordedDamage, MarkerError> {

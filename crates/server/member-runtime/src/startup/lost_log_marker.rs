@@ -6,29 +6,23 @@
 //! an entry of a later term. The first startup that finds such an entry removes the marker.
 //!
 //! The marker is one line of text in `member/mainstay/forgotten`, with the layout described in
-//! [`crate::startup::damage_marker`].
+//! [`mainstay_wal::marker`].
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use mainstay_env::Disk;
 use mainstay_raft::HardState;
 use mainstay_types::Term;
-use mainstay_wal::Wal;
-use serde::{Deserialize, Serialize};
+use mainstay_wal::marker::{LostLogMarker, read_lost_log_marker, write_lost_log_marker};
+use mainstay_wal::{Wal, WalMetadata};
 
-use crate::startup::damage_marker::{clear_marker, read_json_line, write_json_line};
+use crate::startup::damage_marker::clear_marker;
 use crate::startup::error::{BootError, disk_error};
 use crate::{MemberIdentity, RuntimeOptions};
 
-/// Name and version of the file format, written as the first word of the marker.
-const FORMAT: &str = "mainstay-forgotten-1";
-
-#[derive(Serialize, Deserialize)]
-struct MarkerJson {
-    cluster: String,
-    member: String,
-    term: u64,
+fn to_metadata(owner: MemberIdentity) -> WalMetadata {
+    WalMetadata { member: owner.member, cluster: owner.cluster }
 }
 
 fn marker_path(options: &RuntimeOptions) -> PathBuf {
@@ -42,35 +36,9 @@ pub(crate) fn write_marker(
     owner: MemberIdentity,
     term: Term,
 ) -> Result<(), BootError> {
-    write_lost_log_marker(&**disk, &marker_path(options), owner, term)
-}
-
-/// Writes a marker to `path` that keeps the member `owner` from voting until its log has an entry
-/// from a term after `term`.
-///
-/// # Errors
-/// Returns [`BootError::Disk`] on an I/O error.
-pub fn write_lost_log_marker(
-    disk: &dyn Disk,
-    path: &Path,
-    owner: MemberIdentity,
-    term: Term,
-) -> Result<(), BootError> {
-    let cluster_id = owner.cluster.to_string();
-    let member_id = owner.member.to_string();
-
-    // Never lower the term of an existing marker, because the log may have lost that term too.
-    let stored_json =
-        read_json_line(disk, path, FORMAT).map_err(disk_error("read the marker at", path))?;
-    let existing_marker = stored_json
-        .and_then(|json| serde_json::from_str::<MarkerJson>(&json.ok()?).ok())
-        .filter(|marker| marker.cluster == cluster_id && marker.member == member_id);
-    let term = existing_marker.map_or(term, |marker| term.max(Term(marker.term)));
-
-    serde_json::to_string(&MarkerJson { cluster: cluster_id, member: member_id, term: term.0 })
-        .map_err(Into::into)
-        .and_then(|json| write_json_line(disk, path, FORMAT, &json))
-        .map_err(disk_error("write the marker at", path))
+    let path = marker_path(options);
+    write_lost_log_marker(&**disk, &path, to_metadata(owner), term)
+        .map_err(disk_error("write the marker at", &path))
 }
 
 /// Returns the last term whose votes and acknowledgments may have been lost, or 0 if there is no
@@ -87,11 +55,10 @@ pub(crate) fn apply_marker(
     hard_state: &mut HardState,
 ) -> Result<Term, BootError> {
     let path = marker_path(options);
-    let stored_json =
-        read_json_line(&**disk, &path, FORMAT).map_err(disk_error("read the marker at", &path))?;
-    let Some(stored_json) = stored_json else { return Ok(Term(0)) };
-    let parse_result = stored_json.and_then(|json| Ok(serde_json::from_str::<MarkerJson>(&json)?));
-    let MarkerJson { cluster, member, term } = parse_result.map_err(|error| {
+    let parse_result = read_lost_log_marker(&**disk, &path, to_metadata(owner))
+        .map_err(disk_error("read the marker at", &path))?;
+    let Some(parse_result) = parse_result else { return Ok(Term(0)) };
+    let marker = parse_result.map_err(|error| {
         let path = path.display();
         BootError::Directory(format!(
             "{path} says that this member has lost the end of its log, and cannot be read \
@@ -99,14 +66,13 @@ pub(crate) fn apply_marker(
              move its directory aside, and add it again. If they are lost, use `etcdutl recover`"
         ))
     })?;
-    let term = Term(term);
-
-    let has_other_owner =
-        cluster != owner.cluster.to_string() || member != owner.member.to_string();
-    if has_other_owner || last_entry_term > term || options.force_new_cluster {
-        clear_marker(&**disk, &path).map_err(disk_error("remove", &path))?;
-        return Ok(Term(0));
-    }
+    let term = match marker {
+        LostLogMarker::Term(term) if last_entry_term <= term && !options.force_new_cluster => term,
+        _ => {
+            clear_marker(&**disk, &path).map_err(disk_error("remove", &path))?;
+            return Ok(Term(0));
+        }
+    };
 
     let new_hard_state = hard_state.after_lost_promises(owner.member, term);
     if new_hard_state != *hard_state {

@@ -15,7 +15,8 @@ use mainstay_env_sim::SimDisk;
 use mainstay_membership::Member;
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb, leasepb};
 use mainstay_snapshot_file::{
-    InitialMembers, RestoreEvent, RestoreOptions, RestoreSummary, SnapshotFileError, restore,
+    AlarmPolicy, InitialMembers, RestoreEvent, RestoreOptions, RestoreSummary, SnapshotFileError,
+    restore,
 };
 use mainstay_types::{Index, MemberId, Revision, Term};
 use mainstay_wal::{SnapshotRecord, WalOptions, snap};
@@ -162,7 +163,7 @@ pub(crate) fn restore_options(members: &InitialMembers) -> RestoreOptions<'_> {
         skip_hash_check: false,
         bump_revision: 0,
         revision_min: 0,
-        drop_alarms: false,
+        alarms: AlarmPolicy::Keep,
         target_version: None,
         wal: WalOptions { segment_bytes: 4096, ..WalOptions::default() },
     }

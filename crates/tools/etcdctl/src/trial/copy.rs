@@ -20,7 +20,7 @@ use mainstay_cli::progress;
 use mainstay_client::{Client, ClientOptions, http_get};
 use mainstay_env_os::OsDisk;
 use mainstay_proto::{Message as _, leasepb};
-use mainstay_snapshot_file::{InitialMembers, RestoreOptions};
+use mainstay_snapshot_file::{AlarmPolicy, InitialMembers, RestoreOptions};
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use tempfile::TempDir;
 
@@ -160,7 +160,7 @@ async fn restore_snapshot(trial_dir: &Path) -> Result<bool> {
             skip_hash_check: false,
             bump_revision: 0,
             revision_min: 0,
-            drop_alarms: true,
+            alarms: AlarmPolicy::Drop,
             target_version: None,
             wal: Default::default(),
         };

@@ -10,6 +10,8 @@ use serde_json::Value;
 
 use crate::kubeadm::{array_items, path_on_host};
 
+const UNIT_ADVICE: &str = "Pass a copy of the unit with literal values, or its environment file";
+
 /// The flags and environment with which a member is started.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct MemberConfig {
@@ -36,7 +38,7 @@ impl MemberConfig {
         };
 
         if text.lines().any(|line| line.trim() == "[Service]") {
-            config.read_systemd_unit(&append_drop_ins(path, text)?)?;
+            config.read_systemd_unit(path, &append_drop_ins(path, text)?)?;
         } else if yaml["kind"].is_string() {
             let spec = &yaml["spec"];
             config.read_pod(spec.pointer("/template/spec").unwrap_or(spec))?;
@@ -124,22 +126,28 @@ impl MemberConfig {
         Ok(())
     }
 
-    fn read_systemd_unit(&mut self, text: &str) -> Result<()> {
-        let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    fn read_systemd_unit(&mut self, unit: &Path, text: &str) -> Result<()> {
         let lines: Vec<&str> =
             text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])).collect();
-        let text =
-            lines.join("\n").replace("\\\n", " ").replace("%H", &hostname).replace("%m", &hostname);
-        let directive_values =
-            |key: &'static str| text.lines().filter_map(move |line| line.trim().strip_prefix(key));
+        let text = lines.join("\n").replace("\\\n", " ");
+        let directive_values = |key: &str| -> Result<Vec<String>> {
+            let values = text.lines().filter_map(|line| line.trim().strip_prefix(key));
+            // An empty value discards the earlier ones.
+            let mut values: Vec<&str> =
+                values.rev().take_while(|value| !value.is_empty()).collect();
+            values.reverse();
+            values.into_iter().map(|value| expand_specifiers(value, unit)).collect()
+        };
 
-        let working_dir = directive_values("WorkingDirectory=").next_back().unwrap_or("/");
+        let working_dir = directive_values("WorkingDirectory=")?.pop().unwrap_or("/".into());
         self.working_dir = Some(working_dir.trim_start_matches('-').into());
 
+        let environment = directive_values("Environment=")?;
         let mut assignments: Vec<String> =
-            directive_values("Environment=").filter_map(shlex::split).flatten().collect();
-        for file in directive_values("EnvironmentFile=") {
-            match fs::read_to_string(file.trim_start_matches('-').replace("%p", "etcd")) {
+            environment.iter().filter_map(|value| shlex::split(value)).flatten().collect();
+        for file in directive_values("EnvironmentFile=")? {
+            ensure!(!file.contains(['*', '?', '[']), "{file} is a pattern. {UNIT_ADVICE}");
+            match fs::read_to_string(file.trim_start_matches('-')) {
                 Err(error)
                     if file.starts_with('-') && error.kind() == std::io::ErrorKind::NotFound => {}
                 result => {
@@ -154,9 +162,9 @@ impl MemberConfig {
             assignments.iter().filter_map(|line| parse_assignment(line)).collect();
         self.env = env.into_iter().collect();
 
-        let command = directive_values("ExecStart=")
-            .next_back()
-            .and_then(shlex::split)
+        let command = directive_values("ExecStart=")?
+            .pop()
+            .and_then(|command| shlex::split(&command))
             .context("no ExecStart")?;
         // systemd splits `$NAME` into several arguments, but substitutes `${NAME}` in place.
         let args = command.iter().flat_map(|arg| {
@@ -217,6 +225,39 @@ impl MemberConfig {
         }
         Ok(())
     }
+}
+
+/// Replaces the specifiers of systemd.unit(5) that follow from the unit's file name or from this
+/// host. Any other one is an error, because a guess could select another member's settings.
+fn expand_specifiers(value: &str, unit: &Path) -> Result<String> {
+    let file_name = unit.file_name().unwrap_or_default().to_string_lossy();
+    let name = file_name.strip_suffix(".service");
+    let prefix_and_instance = name.map(|name| name.split_once('@').unwrap_or((name, "")));
+    // A template has no instance yet.
+    let is_template = name.is_some_and(|name| name.ends_with('@'));
+
+    let mut expanded = String::new();
+    let mut characters = value.chars();
+    while let Some(character) = characters.next() {
+        if character != '%' {
+            expanded.push(character);
+            continue;
+        }
+
+        let specifier = characters.next().unwrap_or('%');
+        let replacement = match specifier {
+            '%' => Some("%".to_owned()),
+            'H' => Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
+            'm' => fs::read_to_string("/etc/machine-id").ok().map(|id| id.trim().to_owned()),
+            'p' => prefix_and_instance.map(|(prefix, _)| prefix.to_owned()),
+            'i' if !is_template => prefix_and_instance.map(|(_, instance)| instance.to_owned()),
+            'N' if !is_template => name.map(str::to_owned),
+            _ => None,
+        };
+        expanded +=
+            &replacement.with_context(|| format!("%{specifier} is unknown here. {UNIT_ADVICE}"))?;
+    }
+    Ok(expanded)
 }
 
 /// Appends the unit's drop-in files, such as those created by `systemctl edit`.
@@ -297,6 +338,21 @@ mod tests {
         let config = read_config("trial.service", &unit).unwrap();
         assert_eq!(format_flags(&config), "--data-dir=/d e|--x 1|--y");
         assert_eq!(format_env(&config), "DIR=/d e|ETCD_NAME=b|MORE=--x 1 --y");
+    }
+
+    #[test]
+    fn member_config_takes_specifiers_from_unit_name_and_rejects_others() {
+        let unit = |value| format!("[Service]\nExecStart=/usr/bin/etcd --name={value}\n");
+        for (file_name, value, expected) in [
+            ("etcd-events.service", "%p", "--name=etcd-events"),
+            ("etcd@main.service", "%p-%i-%%", "--name=etcd-main-%"),
+        ] {
+            assert_eq!(format_flags(&read_config(file_name, &unit(value)).unwrap()), expected);
+        }
+        for (file_name, value) in [("etcd@.service", "%i"), ("copy", "%p"), ("a.service", "%S")] {
+            let error = read_config(file_name, &unit(value)).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("{value} is unknown")), "{error}");
+        }
     }
 
     #[test]

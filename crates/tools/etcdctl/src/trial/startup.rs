@@ -11,10 +11,10 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use mainstay_config::table::{self, FlagSupport};
 use mainstay_config::{Config, ConfigNotice, ConfigOutcome, ConfigSources, load};
-use mainstay_embed::binaries::StartupCheckError;
 use mainstay_env_os::OsDisk;
 use mainstay_etcdutl::v2store::{self, V2Content};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_startup_files::{StartupCheckError, check_files};
 use mainstay_types::{DataDir, MIN_COMPATIBLE_VERSIONS, Version};
 
 use super::member_config::MemberConfig;
@@ -48,9 +48,7 @@ pub(super) fn check_member_config(
         member_config.unresolved.iter().map(|name| unchecked_finding(name, reason)).collect();
     let Some(config) = check_settings(&mut member_config, &mut findings) else { return findings };
 
-    for (subject, result) in mainstay_embed::binaries::check_files(&config, &|path| {
-        member_config.resolve_host_path(path)
-    }) {
+    for (subject, result) in check_files(&config, &|path| member_config.resolve_host_path(path)) {
         match result {
             Ok(()) => {}
             Err(StartupCheckError::Inaccessible(error)) => {

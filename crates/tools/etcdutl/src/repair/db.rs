@@ -14,7 +14,7 @@ use mainstay_raft::{ConfState, Entry};
 use mainstay_types::{Index, MemberId, Term, Version};
 
 use super::{BACKUP_ADVICE, RepairPlan, RepairStep};
-use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
+use crate::data_dir::{DataDir, open_db, open_member_db, to_failure};
 use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Maximum depth of a B+tree. Anything deeper is treated as damage.
@@ -212,7 +212,9 @@ pub(super) fn check_db(
     if has_damage_marker(context, dir)? {
         plan.add_damage(dir.db.clone(), None, "its member has recorded damage".to_owned());
     }
-    if let Err(failure) = check_damage_marker(context, &dir.db) {
+    if let Err(failure) =
+        mainstay_snapshot_file::check_damage_marker(&context.disk, &dir.db).map_err(to_failure)
+    {
         plan.refusals.push(failure.message);
         return Ok(None);
     }

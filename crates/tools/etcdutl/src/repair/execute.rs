@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_env::{Clock as _, OpenMode};
-use mainstay_member_runtime::{MemberIdentity, write_lost_log_marker};
+use mainstay_wal::marker::write_lost_log_marker;
 use mainstay_wal::snap::{self, SnapName};
 
 use super::wal::LogRestart;
@@ -210,11 +210,9 @@ fn restart_log(
     }
 
     if restart.has_lost_acknowledged_state {
-        let metadata = restart.log.metadata;
-        let owner = MemberIdentity { cluster: metadata.cluster, member: metadata.member };
         let path = dir.lost_log_marker();
-        write_lost_log_marker(disk, &path, owner, restart.log.hard_state.term)
-            .map_err(to_failure)?;
+        write_lost_log_marker(disk, &path, restart.log.metadata, restart.log.hard_state.term)
+            .map_err(|error| path_error("write", &path, &error))?;
     }
 
     snap::reset_to_snapshot(disk, &dir.snap, &restart.snapshot).map_err(to_failure)?;

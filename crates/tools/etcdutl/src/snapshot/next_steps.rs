@@ -6,8 +6,10 @@ use mainstay_snapshot_file::RestoreSummary;
 
 use crate::EtcdutlContext;
 
-/// The static pod manifest whose presence identifies a kubeadm host.
-const KUBEADM_MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
+/// Either path identifies a kubeadm host. The manifest is often moved away for a restore, and
+/// etcd's pod sees only the certificates.
+const KUBEADM_PATHS: [&str; 2] =
+    ["/etc/kubernetes/manifests/etcd.yaml", "/etc/kubernetes/pki/etcd"];
 /// The data directory that kubeadm uses by default.
 const KUBEADM_DATA_DIR: &str = "/var/lib/etcd";
 
@@ -25,6 +27,10 @@ const OLD_MEMBERS_WARNING: &str = "\
 warning: the restored cluster reuses the IDs of the old one, so a member that still has its old data \
 could rejoin it and undo the restore. To prevent this, restore all members with a new \
 --initial-cluster-token";
+
+pub(super) fn is_kubeadm_host(context: &EtcdutlContext<'_>) -> bool {
+    KUBEADM_PATHS.iter().any(|path| matches!(context.disk.metadata(Path::new(path)), Ok(Some(_))))
+}
 
 /// Warns about alarms and old members. On a terminal, also explains how to use the restored data.
 pub(super) fn print_advice(
@@ -46,9 +52,8 @@ pub(super) fn print_advice(
         return;
     }
 
-    let is_kubeadm = matches!(context.disk.metadata(Path::new(KUBEADM_MANIFEST)), Ok(Some(_)));
-    let steps = if is_kubeadm && data_dir != Path::new(KUBEADM_DATA_DIR) {
-        format_kubeadm_steps(data_dir)
+    let steps = if is_kubeadm_host(context) && data_dir != Path::new(KUBEADM_DATA_DIR) {
+        format_kubeadm_steps()
     } else {
         GENERIC_STEPS.to_owned()
     };
@@ -58,18 +63,12 @@ pub(super) fn print_advice(
     }
 }
 
-fn format_kubeadm_steps(data_dir: &Path) -> String {
-    let restored_dir = data_dir.display();
+fn format_kubeadm_steps() -> String {
     format!(
         "\
 The snapshot is restored, but no member uses it yet. A new hostPath in etcd.yaml is not enough:
 the next `kubeadm upgrade` would silently revert to the old data in {KUBEADM_DATA_DIR}.
-  1. On all control plane hosts, move etcd.yaml and kube-apiserver.yaml out of
-     /etc/kubernetes/manifests, and wait until both processes have exited.
-  2. mv -T {KUBEADM_DATA_DIR}/member {KUBEADM_DATA_DIR}-backup-$(date +%s)
-  3. mv -T {restored_dir}/member {KUBEADM_DATA_DIR}/member
-  4. Put both manifests of this host back. Do not start other members on their old data.
-kubeadm-restore.sh takes a snapshot file and performs these steps on one host
+`cluster-restore.sh SNAPSHOT` restores to that directory, and can be undone
 (docs/kubernetes/kubeadm.md)."
     )
 }

@@ -67,7 +67,7 @@ fn grant_lease(endpoint: &str) -> String {
 }
 
 /// Calls the JSON gateway, which is faster than spawning etcdctl.
-fn post_json(endpoint: &str, path: &str, body: &str) -> String {
+pub(crate) fn post_json(endpoint: &str, path: &str, body: &str) -> String {
     let client = http::TestHttpClient::tcp(endpoint, TIMEOUT);
     client.request_once("POST", path, &[], body.as_bytes()).expect(path).text()
 }

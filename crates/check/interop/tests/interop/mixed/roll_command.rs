@@ -6,7 +6,7 @@ use std::process::Command;
 
 use mainstay_interop::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{EtcdKind, UpstreamVersion, mainstay_binary};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, UpstreamVersion, mainstay_binary};
 use mainstay_proto::etcdserverpb as pb;
 
 /// Processes that the command has started, killed on drop.
@@ -184,4 +184,27 @@ fn roll_allows_only_restart_during_nospace_and_nothing_during_corrupt() {
 
     raise_alarm(&mut cluster, pb::AlarmType::Corrupt);
     assert_refused(&mut cluster, &[], "CORRUPT");
+}
+
+#[test]
+fn roll_passes_no_hostile_url_or_name_to_shell() {
+    // The unspecified address names no host, so it must not reach `ssh` either.
+    let hostile_url = "http://0.0.0.0:1";
+    for (name, url, reason) in
+        [("m1", hostile_url, "does not name a host"), ("$(id)", "http://127.0.0.1:1", "is unsafe")]
+    {
+        let directory = TestDirectory::new("roll-hostile");
+        let mut spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("data"));
+        spec.flags.extend([
+            format!("--name={name}"),
+            format!("--initial-cluster={name}=http://127.0.0.1:{}", spec.ports.peer),
+            format!("--advertise-client-urls={url}"),
+        ]);
+        let member = spec.run();
+
+        let mut command = roll_command();
+        command.args(["--unit", "etcd", "--endpoints", &member.endpoint()]);
+        let stderr = String::from_utf8(command.output().unwrap().stderr).unwrap();
+        assert!(stderr.contains(reason), "{stderr}");
+    }
 }

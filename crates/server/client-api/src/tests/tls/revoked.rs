@@ -382,7 +382,7 @@ fn audit_log_records_rejected_tls_handshakes() {
     let text = std::fs::read_to_string(&path).expect("the file");
     let records: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    for (listener_records, call) in records.chunks(3).zip(crate::HANDSHAKE_CALL_NAMES) {
+    for (listener_records, call) in records.chunks(3).zip(mainstay_audit::HANDSHAKE_CALL_NAMES) {
         let reasons = ["revoked", "didn't provide", "unknown authority"];
         for (record, reason) in listener_records.iter().zip(reasons) {
             assert_eq!(

@@ -1,0 +1,200 @@
+//! The messages between the workstation and a host's agent, which have the same version.
+//!
+//! The agent first prints [`GREETING`] and its version. Then each [`AgentRequest`] is a line of
+//! JSON on its standard input, and each [`AgentResponse`] a line on its standard output. An empty
+//! line from the workstation is a keepalive.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mainstay_operator_plan::cluster::HostMember;
+use mainstay_restore::{DataFacts, Risk, SetAsideMember};
+use serde::{Deserialize, Serialize};
+
+use super::settings::{SETTINGS_FILE, Variables};
+use crate::host_address::HostAddress;
+use crate::supervisor::StageRequest;
+
+pub(super) const GREETING: &str = "mainstay agent ";
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// An agent gives up its lock and exits when it has heard nothing for this long.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
+pub(super) const CERTIFICATE_FILES: [&str; 5] =
+    ["ca.crt", "member.crt", "member.key", "supervisor.crt", "supervisor.key"];
+
+/// The contents of files in a host's settings directory, by name.
+pub(super) type HostFiles = BTreeMap<String, String>;
+
+/// A request to an agent. Unless stated otherwise, the response has no value.
+#[derive(Serialize, Deserialize)]
+pub(super) enum AgentRequest {
+    /// Returns [`HostFiles`].
+    ReadFiles,
+    /// Excludes other runs until the session closes. Returns whether no other one is in progress.
+    Lock,
+    /// Returns a [`HostReport`].
+    Inspect { address: HostAddress, bin_dir: PathBuf, should_read_log: bool },
+    /// Connects to another host. Returns the error, unless it accepts or refuses the connection.
+    ProbePort { address: HostAddress, port: u16 },
+    /// Returns whether a process responds on another host's peer port.
+    ProbeMember(HostAddress),
+    /// Returns the [`DataFacts`] of this host's member, if they are readable.
+    ReadFacts(HostAddress),
+    /// Returns the [`DataFacts`] of this host's latest member of the cluster with this ID.
+    ReadOldFacts(u64),
+    /// Returns the [`ServingMember`] of this host.
+    CheckMember(HostAddress),
+    /// Sends a snapshot in [`AgentResponse::Chunk`]s.
+    DownloadSnapshot(HostAddress),
+    /// Returns the unit's recent log, without routine messages.
+    ReadJournal,
+    /// Changes the host or the cluster.
+    Change(HostChange),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum HostChange {
+    /// Creates the member's user if necessary, and writes the files.
+    WriteFiles(HostFiles),
+    /// Installs the `len` bytes that follow the request, if they are Mainstay's binary of that name.
+    UploadBinary {
+        path: PathBuf,
+        len: u64,
+    },
+    /// Deletes what earlier runs have staged, and checks that the data directory accepts writes.
+    PrepareDisk,
+    /// Stores the `len` bytes that follow the request as the backup to restore.
+    UploadBackup {
+        len: u64,
+    },
+    /// Runs a task as the unit would run the member, and returns its result.
+    RunAsMember {
+        bin_dir: PathBuf,
+        variables: Variables,
+        task: MemberTask,
+    },
+    /// Stops the unit, and replaces its member with the staged one of this cluster.
+    InstallStaged {
+        cluster_id: u64,
+    },
+    /// Stops the unit, and replaces its member with the one of this cluster that was set aside.
+    PutBack {
+        cluster_id: u64,
+    },
+    /// Writes and enables the unit, without restarting it.
+    WriteUnit {
+        unit: String,
+        settings: String,
+    },
+    /// Puts the tools on the path, and deletes all other sets of binaries.
+    SelectBinaries {
+        bin_dir: PathBuf,
+    },
+    Restart,
+    Stop,
+    SetAside,
+    Uninstall,
+    /// Asks the supervisor to join the cluster, unless the host has a member.
+    RequestJoin,
+    RemoveMember {
+        address: HostAddress,
+        id: u64,
+    },
+    MoveLeader {
+        address: HostAddress,
+        id: u64,
+    },
+}
+
+/// Work that needs the member's user and environment.
+#[derive(Serialize, Deserialize)]
+pub(super) enum MemberTask {
+    /// Returns a `StageResult`.
+    Stage(StageRequest),
+    /// Returns a sentence with the revisions of this survivor and of the archive.
+    CompareWithArchive { accepted: Vec<Risk> },
+}
+
+impl AgentRequest {
+    /// Returns the number of bytes that follow the request.
+    pub(super) fn payload_len(&self) -> u64 {
+        match self {
+            AgentRequest::Change(
+                HostChange::UploadBinary { len, .. } | HostChange::UploadBackup { len },
+            ) => *len,
+            _ => 0,
+        }
+    }
+
+    /// Returns whether the time that the request takes grows with the database.
+    pub(super) fn handles_database(&self) -> bool {
+        matches!(
+            self,
+            AgentRequest::ReadFacts(_)
+                | AgentRequest::ReadOldFacts(_)
+                | AgentRequest::Change(
+                    HostChange::UploadBackup { .. } | HostChange::RunAsMember { .. }
+                )
+        )
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum AgentResponse<T> {
+    /// This many bytes follow, and then another response.
+    Chunk(u64),
+    Done(T),
+    Failed(String),
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct HostReport {
+    pub(super) files: HostFiles,
+    /// The text of the unit, if it is enabled.
+    pub(super) unit: Option<String>,
+    pub(super) missing_binaries: Vec<String>,
+    pub(super) has_other_binaries: bool,
+    pub(super) supervisor: Option<SupervisorProcess>,
+    pub(super) member: Option<HostMember>,
+    pub(super) set_aside: Vec<SetAsideMember>,
+    /// Describes another program that uses etcd's ports, or will after a reboot.
+    pub(super) conflict: Option<String>,
+    /// Says why the data directory is unusable, and what to do.
+    pub(super) disk_problem: Option<String>,
+    /// Whether the host has the IP address under which it is listed. Always true for a DNS name.
+    pub(super) has_address: bool,
+    /// The free space for the data directory.
+    pub(super) free_bytes: u64,
+    /// The size of the member's database.
+    pub(super) db_bytes: u64,
+    pub(super) unix_secs: i64,
+}
+
+impl HostReport {
+    /// Returns whether the host would start with this unit and these settings after a reboot.
+    pub(super) fn has_unit(&self, unit: &str, settings: &str) -> bool {
+        self.unit.as_deref() == Some(unit)
+            && self.files.get(SETTINGS_FILE).is_some_and(|text| text == settings)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct SupervisorProcess {
+    pub(super) pid: u32,
+    pub(super) variables: Variables,
+    /// Whether the supervisor reports that it runs no member.
+    pub(super) is_waiting: bool,
+}
+
+/// What a member reports after a linearizable read.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ServingMember {
+    pub(super) facts: DataFacts,
+    /// The version of Mainstay, or `None` for any other etcd.
+    pub(super) version: Option<String>,
+    /// Whether this member writes the archive, and recent writes are known to be restorable.
+    pub(super) is_archiving: bool,
+    /// The errors in the member's status, which include the alarms.
+    pub(super) errors: Vec<String>,
+}

@@ -1,0 +1,453 @@
+//! Describes and executes the steps of a plan. Each step waits until its effect is visible.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use mainstay_cli::progress::start_spinner;
+use mainstay_operator_plan::RolloutObstacle;
+use mainstay_operator_plan::cluster::{
+    ClusterStep, ClusterSurvey, DataSource, HostAction, check_step,
+};
+use mainstay_restore::process::POLL_INTERVAL;
+use mainstay_restore::terminal::print_line;
+use mainstay_restore::{
+    ArchivePoint, Backup, MemberDir, Risk, StagedMember, check_members_stopped, check_space,
+    format_facts,
+};
+use mainstay_types::MemberId;
+use serde::de::DeserializeOwned;
+
+use super::binaries::{BINARY_NAMES, digest_file};
+use super::fleet::{Fleet, name_host};
+use super::protocol::{AgentRequest, HostChange, HostFiles, MemberTask};
+use super::settings::DATA_DIR;
+use super::spec::{CLUSTER_FILE, VERSION};
+use crate::host_address::HostAddress;
+use crate::supervisor::{InitialData, StageRequest, StageResult};
+
+/// The backup to restore.
+pub(super) struct BackupSource {
+    /// A text that differs for any other backup.
+    pub(super) id: String,
+    /// A snapshot on this machine. An archive can only be inspected on a host.
+    pub(super) file: Option<Backup>,
+    /// Where the host finds the data.
+    data: InitialData,
+}
+
+impl BackupSource {
+    /// Inspects `source`, which is the path of a snapshot or the URL of an archive.
+    pub(super) fn open(
+        source: &str,
+        point: &ArchivePoint,
+        accepted: &[Risk],
+    ) -> Result<BackupSource> {
+        if source.contains("://") {
+            let id = format!("{source} {}", point.to_args().join(" "));
+            let data = InitialData::Archive { url: source.to_owned(), point: point.clone() };
+            return Ok(BackupSource { id, file: None, data });
+        }
+
+        ensure!(
+            *point == ArchivePoint::default(),
+            "--to-time, --to-revision and --timeline need the URL of an archive"
+        );
+        let _spinner = start_spinner("Checking the backup");
+        let file = Backup::inspect(Path::new(source), accepted)?;
+        let data = InitialData::File(MemberDir::new(Path::new(DATA_DIR)).staged_backup_path());
+        Ok(BackupSource { id: digest_file(&file.path)?, file: Some(file), data })
+    }
+}
+
+/// Consecutive steps that take one line of the plan.
+pub(super) struct StepGroup {
+    pub(super) steps: Vec<ClusterStep>,
+    pub(super) description: String,
+}
+
+/// What a step waits for.
+#[derive(Clone, Copy, PartialEq)]
+enum AwaitedState {
+    /// The member or its waiting supervisor responds.
+    Responding,
+    Serving,
+    /// The empty host has joined and is serving.
+    Joined,
+}
+
+pub(super) struct StepExecutor<'a> {
+    pub(super) fleet: Fleet<'a>,
+    accepted: &'a [Risk],
+    pub(super) backup: Option<&'a BackupSource>,
+    pub(super) staged: Option<StagedMember>,
+    /// The state that the staged member has got from an archive.
+    pub(super) exported_backup: Option<Backup>,
+    /// The absent hosts whose members were found not to respond.
+    silent_hosts: BTreeSet<HostAddress>,
+    /// What the last step has to tell the administrator.
+    pub(super) remarks: Vec<String>,
+}
+
+impl<'a> StepExecutor<'a> {
+    pub(super) fn new(fleet: Fleet<'a>, accepted: &'a [Risk]) -> StepExecutor<'a> {
+        StepExecutor {
+            fleet,
+            accepted,
+            backup: None,
+            staged: None,
+            exported_backup: None,
+            silent_hosts: BTreeSet::new(),
+            remarks: Vec::new(),
+        }
+    }
+
+    pub(super) fn describe_plan(&self, plan: &[ClusterStep]) -> Vec<StepGroup> {
+        // One line for each host would hide the steps that matter.
+        let is_routine = |step: &ClusterStep| step.action == HostAction::Configure;
+        let describe = |steps: &[ClusterStep]| {
+            let hosts: Vec<&str> = steps.iter().map(|step| step.host.as_str()).collect();
+            let description = format!("{}: {}", hosts.join(", "), self.describe_action(&steps[0]));
+            StepGroup { steps: steps.to_vec(), description }
+        };
+        plan.chunk_by(|step, next| is_routine(step) && is_routine(next)).map(describe).collect()
+    }
+
+    fn describe_action(&self, step: &ClusterStep) -> String {
+        let fleet = &self.fleet;
+        let host = fleet.hosts.iter().find(|host| host.address.as_str() == step.host);
+        match (step.action, host) {
+            (HostAction::Install, Some(host)) if host.report.missing_binaries.is_empty() => {
+                "install certificates".into()
+            }
+            (HostAction::Install, Some(host)) if fleet.has_certificates(host) => {
+                format!("install Mainstay {VERSION}")
+            }
+            (HostAction::Install, _) => format!("install Mainstay {VERSION} and certificates"),
+            (HostAction::Start, _) => "start the member".into(),
+            (HostAction::AwaitVoter, _) => "wait until the member serves".into(),
+            (HostAction::Restart, host) => {
+                let reasons =
+                    host.into_iter().flat_map(|host| fleet.list_changes(host).into_keys());
+                format!("restart the member (changed: {})", Vec::from_iter(reasons).join(", "))
+            }
+            (HostAction::RemoveMember(id), _) => format!("remove member {}", MemberId(id)),
+            (HostAction::Stop, _) => "stop the member".into(),
+            (HostAction::SetAside, _) => "set the data aside".into(),
+            (HostAction::Join, _) => "join as a new member".into(),
+            (HostAction::Stage(DataSource::Empty), _) => "prepare a new, empty cluster".into(),
+            (HostAction::Stage(DataSource::Backup), _) => {
+                "restore the backup next to the old data, and try it".into()
+            }
+            (HostAction::Stage(DataSource::Survivor), _) => {
+                "prepare a cluster from this member, which has the latest log".into()
+            }
+            (HostAction::Activate, Some(host)) if host.report.member.is_some() => {
+                "set the data aside, and start the prepared cluster".into()
+            }
+            (HostAction::Activate, _) => "start the prepared cluster".into(),
+            (HostAction::PutBack(_), _) => "put the old data back".into(),
+            (HostAction::Uninstall, _) => {
+                "set the data aside, and delete the unit and certificates".into()
+            }
+            (HostAction::Configure, _) => "update the files, without a restart".into(),
+        }
+    }
+
+    /// Prints the survivor's facts, and checks that the archive has no later writes.
+    pub(super) fn review_survivor(&mut self, name: &str) -> Result<()> {
+        let host = self.fleet.host(name)?;
+        let facts: Option<_> = host.agent.call(&AgentRequest::ReadFacts(host.address.clone()))?;
+        print_line(format_facts(&[(&format!("Survivor on {name}"), facts.as_ref())]));
+
+        let task = MemberTask::CompareWithArchive { accepted: self.accepted.to_vec() };
+        let comparison: String = self.run_as_member(name, task)?;
+        print_line(format_args!("Note: {comparison}."));
+        Ok(())
+    }
+
+    /// Checks that no host is still running a member although this run cannot stop it.
+    pub(super) fn check_absent_hosts_are_down(&mut self) -> Result<()> {
+        let mut running = Vec::new();
+        for address in self.fleet.absent_hosts.clone().into_keys() {
+            if self.silent_hosts.contains(&address) {
+                continue;
+            }
+            if self.fleet.is_member_responding(&address)? {
+                running.push(address.to_string());
+            } else {
+                self.silent_hosts.insert(address);
+            }
+        }
+        check_members_stopped(&running, self.accepted)
+    }
+
+    /// Finds a disk that hangs or is read-only before any member has stopped.
+    pub(super) fn prepare_disks(&mut self) -> Result<()> {
+        for host in &mut self.fleet.hosts[..self.fleet.desired.hosts.len()] {
+            let _spinner = start_spinner(format!("Checking the disk of {}", host.address));
+            let result = host.agent.change(HostChange::PrepareDisk);
+            result
+                .map_err(|error| name_host(&host.address, error))
+                .context("nothing was stopped")?;
+        }
+        Ok(())
+    }
+
+    /// Executes a step once it is safe. Until then, `on_wait` is called with the obstacle.
+    /// `is_replacing` says whether the plan puts another cluster in place of the current one.
+    pub(super) fn execute(
+        &mut self,
+        step: &ClusterStep,
+        is_replacing: bool,
+        on_wait: impl Fn(&RolloutObstacle),
+    ) -> Result<()> {
+        let name = step.host.as_str();
+        let survey = self.wait_until_safe(step, on_wait)?;
+        if survey.host(name).is_none_or(|host| !host.is_desired)
+            && matches!(step.action, HostAction::Stop | HostAction::Uninstall)
+        {
+            return self.dismiss(name, step.action);
+        }
+        // A leaving host may have failed to stop.
+        if is_replacing {
+            self.check_absent_hosts_are_down()?;
+        }
+
+        match step.action {
+            HostAction::Install => self.install(name),
+            HostAction::Start => self.restart(name, AwaitedState::Responding),
+            HostAction::AwaitVoter => self.await_member(name, AwaitedState::Serving),
+            HostAction::Restart => self.restart(name, AwaitedState::Serving),
+            HostAction::RemoveMember(id) => self.remove_member(step, id),
+            HostAction::Stop => self.change(name, HostChange::Stop),
+            HostAction::SetAside => self.change(name, HostChange::SetAside),
+            HostAction::Join => {
+                let db_sizes = self.fleet.hosts.iter().map(|host| host.report.db_bytes);
+                let db_bytes = db_sizes.filter(|bytes| *bytes > 0).min().unwrap_or(0);
+                self.check_space(name, db_bytes)?;
+                self.restart(name, AwaitedState::Joined)
+            }
+            HostAction::PutBack(cluster_id) => {
+                self.change(name, HostChange::PutBack { cluster_id })
+            }
+            HostAction::Stage(source) => self.stage(name, source),
+            HostAction::Activate => {
+                let cluster_id = self.staged.as_ref().context("nothing was staged")?.cluster_id;
+                self.change(name, HostChange::InstallStaged { cluster_id })?;
+                self.fleet.replaceable_hosts.clear();
+                self.restart(name, AwaitedState::Serving)
+            }
+            HostAction::Uninstall => self.change(name, HostChange::Uninstall),
+            HostAction::Configure => {
+                self.write_unit(name)?;
+                let bin_dir = self.fleet.binaries.host_dir.clone().into();
+                self.change(name, HostChange::SelectBinaries { bin_dir })?;
+                self.write_cluster_file(name)
+            }
+        }
+    }
+
+    /// Stops or uninstalls a leaving host. A broken disk is a common reason to remove one, so its
+    /// failure must not block the others.
+    fn dismiss(&mut self, name: &str, action: HostAction) -> Result<()> {
+        let Ok(host) = self.fleet.host(name) else { return Ok(()) };
+        let address = host.address.clone();
+        let mut result = host.agent.change(HostChange::Stop);
+        if action == HostAction::Uninstall {
+            result = result.and_then(|()| host.agent.change(HostChange::Uninstall));
+        }
+
+        match result {
+            Ok(()) if action == HostAction::Stop => {}
+            Ok(()) => self.fleet.hosts.retain(|host| host.address != address),
+            Err(error) => {
+                self.remarks.push(format!(
+                    "Warning: {name} is not uninstalled, so make sure that it never starts with its \
+                     old data: {error:#}"
+                ));
+                self.fleet.give_up_host(&address, &error);
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_until_safe(
+        &mut self,
+        step: &ClusterStep,
+        on_wait: impl Fn(&RolloutObstacle),
+    ) -> Result<ClusterSurvey> {
+        let start = Instant::now();
+        loop {
+            let survey = self.fleet.survey(false)?;
+            match check_step(&survey, step) {
+                Ok(()) => return Ok(survey),
+                Err(obstacle) if start.elapsed() > self.fleet.timeout => {
+                    bail!("the cluster cannot spare this member, because {obstacle}")
+                }
+                Err(obstacle) => on_wait(&obstacle),
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn change(&mut self, name: &str, change: HostChange) -> Result<()> {
+        let host = self.fleet.host(name)?;
+        host.agent.change(change).map_err(|error| name_host(&host.address, error))
+    }
+
+    fn write_cluster_file(&mut self, name: &str) -> Result<()> {
+        let files = HostFiles::from([(CLUSTER_FILE.to_owned(), self.fleet.desired.text.clone())]);
+        self.change(name, HostChange::WriteFiles(files))
+    }
+
+    fn install(&mut self, name: &str) -> Result<()> {
+        // The cluster file comes first, because it shows whose the other files are.
+        if !self.fleet.host(name)?.report.files.contains_key(CLUSTER_FILE) {
+            self.write_cluster_file(name)?;
+        }
+
+        let Fleet { desired, binaries, .. } = self.fleet;
+        let host = self.fleet.host(name)?;
+        for binary in BINARY_NAMES {
+            if host.report.missing_binaries.iter().any(|name| name == binary) {
+                let path = Path::new(&binaries.host_dir).join(binary);
+                let describe = |len| HostChange::UploadBinary { path, len };
+                host.agent.upload(&binaries.local_dir.join(binary), describe)?;
+            }
+        }
+        host.agent.change(HostChange::WriteFiles(desired.hosts[&host.address].certificates.clone()))
+    }
+
+    fn write_unit(&mut self, name: &str) -> Result<()> {
+        let settings = self.fleet.settings(&self.fleet.desired.hosts[&name.parse()?]);
+        let unit = self.fleet.unit();
+        let report = &self.fleet.host(name)?.report;
+        if report.has_unit(&unit, &settings) {
+            return Ok(());
+        }
+        self.change(name, HostChange::WriteUnit { unit, settings })
+    }
+
+    /// A host gets its settings only now, so that a bad one cannot affect the others' next start.
+    fn restart(&mut self, name: &str, state: AwaitedState) -> Result<()> {
+        self.write_unit(name)?;
+        self.change(name, HostChange::Restart)?;
+        self.fleet.replaceable_hosts.retain(|address| address.as_str() != name);
+        self.await_member(name, state)
+    }
+
+    fn await_member(&mut self, name: &str, state: AwaitedState) -> Result<()> {
+        let start = Instant::now();
+        let timeout = self.fleet.timeout;
+        let mut first_pid = None;
+        let problem = loop {
+            let is_serving = self.fleet.survey(false)?.is_serving(name);
+            let report = &self.fleet.host(name)?.report;
+            let process = report.supervisor.as_ref();
+            let Some(process) =
+                process.filter(|process| *first_pid.get_or_insert(process.pid) == process.pid)
+            else {
+                break "the member has exited".to_owned();
+            };
+            let is_responding = process.is_waiting
+                || report.member.as_ref().is_some_and(|member| member.members.is_some());
+
+            match state {
+                _ if is_serving => return Ok(()),
+                AwaitedState::Responding if is_responding => return Ok(()),
+                _ if start.elapsed() > timeout => {
+                    break format!("the member is not ready after {timeout:?} (--timeout)");
+                }
+                AwaitedState::Serving if process.is_waiting => {
+                    break format!(
+                        "the member cannot run. To give up its data, pass --replace {name}"
+                    );
+                }
+                // A request lapses if the supervisor finds no quorum, so it is repeated.
+                AwaitedState::Joined if process.is_waiting => {
+                    self.change(name, HostChange::RequestJoin)?;
+                }
+                _ => {}
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+
+        let journal = self.fleet.host(name)?.agent.call::<String>(&AgentRequest::ReadJournal);
+        Err(anyhow!("{problem}. Its log ends with:\n{}", journal.unwrap_or_default()))
+    }
+
+    /// Retries, because etcd refuses a removal for five seconds after any member has started.
+    fn remove_member(&mut self, step: &ClusterStep, id: u64) -> Result<()> {
+        let start = Instant::now();
+        loop {
+            let survey = self.wait_until_safe(step, |_| {})?;
+            if survey.members().iter().all(|member| member.id != id) {
+                return Ok(());
+            }
+
+            let find_member = |name| survey.host(name).and_then(|host| host.member.as_ref());
+            let mut names = survey.hosts.iter().map(|host| host.name.as_str());
+            let other = names.find(|name| *name != step.host && survey.is_serving(name));
+            let other = other.context("no other member is serving")?;
+            let result = match find_member(&step.host).zip(find_member(other)) {
+                Some((member, successor)) if member.id == id && member.is_leader => {
+                    let address = step.host.parse()?;
+                    self.change(&step.host, HostChange::MoveLeader { address, id: successor.id })
+                }
+                _ => self.change(other, HostChange::RemoveMember { address: other.parse()?, id }),
+            };
+            if start.elapsed() > self.fleet.timeout {
+                result?;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn stage(&mut self, name: &str, source: DataSource) -> Result<()> {
+        let backup = self.backup.filter(|_| source == DataSource::Backup);
+        let file = backup.and_then(|backup| backup.file.as_ref());
+        if let Some(file) = file {
+            // The copy and the restored member must not fill the disk of the running member.
+            self.check_space(name, 2 * std::fs::metadata(&file.path)?.len())?;
+            self.fleet
+                .host(name)?
+                .agent
+                .upload(&file.path, |len| HostChange::UploadBackup { len })?;
+        }
+
+        let data = match (backup, source) {
+            (Some(backup), _) => backup.data.clone(),
+            (None, DataSource::Survivor) => InitialData::Survivor,
+            (None, DataSource::Empty) => InitialData::Empty,
+            (None, DataSource::Backup) => bail!("no backup was requested"),
+        };
+        let accepted = self.accepted.to_vec();
+        let request =
+            StageRequest { data, root_password: None, accepted, timeout: self.fleet.timeout };
+        let StageResult { member, backup } =
+            self.run_as_member(name, MemberTask::Stage(request))?;
+        for address in self.fleet.desired.hosts.keys().filter(|address| address.as_str() != name) {
+            self.check_space(address.as_str(), member.db_bytes)?;
+        }
+
+        self.remarks.extend(member.warnings.iter().map(|warning| format!("Warning: {warning}.")));
+        self.exported_backup = backup.filter(|_| file.is_none());
+        self.staged = Some(member);
+        Ok(())
+    }
+
+    fn run_as_member<T: DeserializeOwned>(&mut self, name: &str, task: MemberTask) -> Result<T> {
+        let Fleet { desired, binaries, .. } = self.fleet;
+        let host = self.fleet.host(name)?;
+        let variables = desired.hosts[&host.address].variables.clone();
+        let bin_dir = binaries.host_dir.clone().into();
+        host.agent.call(&AgentRequest::Change(HostChange::RunAsMember { bin_dir, variables, task }))
+    }
+
+    fn check_space(&mut self, name: &str, data_bytes: u64) -> Result<()> {
+        let free_bytes = self.fleet.host(name)?.report.free_bytes;
+        check_space(format_args!("{DATA_DIR} on {name}"), free_bytes, data_bytes)
+    }
+}

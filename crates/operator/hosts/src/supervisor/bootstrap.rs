@@ -1,0 +1,148 @@
+//! Stages the first member of a cluster: empty, from a backup, or from a survivor.
+//!
+//! The supervisor calls these functions itself, and the `cluster` commands call them on a host. They
+//! block, and need the member's user and environment.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use mainstay_archive::{Archive, choose_newest_timeline};
+use mainstay_config::{ArchiveConfig, ClusterState};
+use mainstay_encryption::EncryptionKeys;
+use mainstay_env_os::OsDisk;
+use mainstay_restore::process::{DATA_TIMEOUT_FACTOR, run_command, tool_command};
+use mainstay_restore::{
+    ArchivePoint, Backup, MemberSettings, Risk, StageOptions, StagedMember, stage_member,
+};
+use mainstay_snapshot_file::read_latest_revision;
+use serde::{Deserialize, Serialize};
+
+/// Where the data of a new cluster comes from.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum InitialData {
+    Empty,
+    /// A snapshot file, or a database.
+    File(PathBuf),
+    Archive {
+        url: String,
+        point: ArchivePoint,
+    },
+    /// The stopped member of this host.
+    Survivor,
+}
+
+/// What to stage.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StageRequest {
+    pub(crate) data: InitialData,
+    pub(crate) root_password: Option<String>,
+    pub(crate) accepted: Vec<Risk>,
+    pub(crate) timeout: Duration,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StageResult {
+    pub(crate) member: StagedMember,
+    pub(crate) backup: Option<Backup>,
+}
+
+/// Prepares the first member of a new cluster next to the old data, without installing it.
+pub(crate) fn stage(settings: &MemberSettings, request: &StageRequest) -> Result<StageResult> {
+    let StageRequest { data, root_password, accepted, timeout } = request;
+    let dir = &settings.data_dir;
+    let backup = match data {
+        InitialData::Empty => check_may_be_empty(settings).map(|()| None)?,
+        InitialData::File(path) => {
+            ensure!(path.exists(), "waiting for the snapshot file {}", path.display());
+            Some(Backup::inspect(path, accepted)?)
+        }
+        InitialData::Archive { url, point } => {
+            let mut export = tool_command("etcdutl");
+            export.args(["archive", "export", url]);
+            if let Some(ArchiveConfig { config, keys, .. }) = &settings.config.archive {
+                export.envs(config.iter().map(|path| ("ETCD_ARCHIVE_CONFIG", path)));
+                export.envs(keys.iter().map(|path| ("ETCD_ARCHIVE_KEYS", path)));
+            }
+            Some(Backup::export(export, point, &dir.staged_backup_path(), accepted, *timeout)?)
+        }
+        InitialData::Survivor => {
+            dir.create_staging_dir()?;
+            let mut etcdutl = tool_command("etcdutl");
+            etcdutl.args(["recover", "--apply", "--to"]).arg(dir.staged().path()).arg(dir.path());
+            run_command(&mut etcdutl, timeout.saturating_mul(DATA_TIMEOUT_FACTOR))?;
+            return Ok(StageResult { member: StagedMember::read(dir)?, backup: None });
+        }
+    };
+
+    let options = StageOptions {
+        backup: backup.as_ref(),
+        bump_revision: None,
+        root_password: root_password.as_deref(),
+        accepted,
+        timeout: *timeout,
+    };
+    Ok(StageResult { member: stage_member(settings, options)?, backup })
+}
+
+fn check_may_be_empty(settings: &MemberSettings) -> Result<()> {
+    ensure!(
+        settings.config.initial_cluster_state == ClusterState::New,
+        "initial-cluster-state is existing, which forbids creating an empty cluster"
+    );
+    let Some(archive) = &settings.config.archive else { return Ok(()) };
+    let url = &archive.url;
+    let is_empty = is_archive_empty(archive)
+        .with_context(|| format!("cannot tell whether {url} contains a cluster's data"))?;
+    ensure!(
+        is_empty,
+        "all volumes are empty, but {url} contains the data of a cluster. Restore it with the \
+         chart's value restore.archive or `mainstay-operator cluster restore`, or archive to another URL"
+    );
+    Ok(())
+}
+
+/// Returns whether an archive has no objects. Damaged and encrypted objects count as data.
+fn is_archive_empty(config: &ArchiveConfig) -> Result<bool> {
+    let archive = open_archive(config)?;
+    for timeline in archive.timelines()? {
+        if !archive.objects(timeline)?.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn open_archive(config: &ArchiveConfig) -> Result<Archive> {
+    let keys = Arc::new(EncryptionKeys::new(config.keys.as_deref()));
+    Ok(mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, None)?)
+}
+
+/// Checks that a recovery from this host's member loses no write that its archive has. Returns a
+/// sentence with the revisions of both.
+pub(crate) fn compare_survivor_with_archive(
+    settings: &MemberSettings,
+    accepted: &[Risk],
+) -> Result<String> {
+    let revision = read_latest_revision(&OsDisk, &settings.data_dir.db_path())?;
+    let survivor = format!("the survivor has revision {revision}");
+    let Some(config) = &settings.config.archive else { return Ok(survivor) };
+
+    let read_archive_revision = || {
+        let newest = choose_newest_timeline(&open_archive(config)?)?;
+        anyhow::Ok(newest.map_or(0, |(timeline, _)| timeline.last_object.bound.revision))
+    };
+    let problem = match read_archive_revision() {
+        Ok(archived) if archived <= revision => {
+            return Ok(format!("{survivor}, and the archive has {archived}"));
+        }
+        Ok(archived) => format!(
+            "{survivor}, but the archive has {archived}. To keep those writes, restore the archive \
+             instead"
+        ),
+        Err(error) => format!("{survivor}, but the archive cannot be compared: {error:#}"),
+    };
+    Risk::ArchiveAhead.require(accepted, &problem)?;
+    Ok(problem)
+}

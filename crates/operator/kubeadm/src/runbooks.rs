@@ -1,0 +1,207 @@
+//! Backup and restore commands that an administrator runs manually on a control plane host.
+//!
+//! The scripts of the same names in `deploy/` are thin wrappers around them. The output matches
+//! OpenShift's runbooks. `docs/kubernetes/kubeadm.md` and `docs/kubernetes/operator.md` describe
+//! the full procedures.
+
+mod backup;
+mod from_archive;
+mod host;
+mod resources;
+mod restore;
+mod restore_plan;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use clap::{Args, Subcommand};
+use mainstay_restore::terminal::{print_line, to_exit_code};
+use mainstay_restore::{ArchivePoint, ConsentArgs, UndoArgs};
+
+use host::RunbookHost;
+
+const ENVIRONMENT_HELP: &str = "ETCDCTL, ETCDUTL and CRICTL may name those binaries. Otherwise they are looked up next to this one, and in PATH.";
+
+/// The commands of this crate. The comments on the variants are their `--help` text.
+#[derive(Clone, Debug, Subcommand)]
+pub enum KubeadmCommand {
+    /// Back up etcd and the static pods of this host.
+    ///
+    /// Writes DIR/snapshot_TIME.db and DIR/static_kuberesources_TIME.tar.gz, both or none.
+    /// Uses the certificates in ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
+    #[command(after_help = ENVIRONMENT_HELP)]
+    ClusterBackup(ClusterBackupArgs),
+    /// Save and check a snapshot of kubeadm's etcd on this host.
+    #[command(after_help = ENVIRONMENT_HELP)]
+    KubeadmBackup(KubeadmBackupArgs),
+    /// Restore a backup as a single-member cluster on this host.
+    ///
+    /// Stop all other members first. The backup is restored and checked before anything is stopped.
+    /// The old data is kept, and --undo returns to it.
+    #[command(alias = "kubeadm-restore", after_help = ENVIRONMENT_HELP)]
+    ClusterRestore(ClusterRestoreArgs),
+    /// Set the data of this host's stopped member aside, so that it can join a restored cluster.
+    SetDataAside(SetDataAsideArgs),
+    /// Print the operator's CustomResourceDefinitions.
+    Crds,
+}
+
+#[derive(Clone, Debug, Args)]
+struct HostRootArgs {
+    /// Root directory of the host's file system.
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    root: PathBuf,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct ClusterBackupArgs {
+    /// Directory to write to.
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Client URL of the member.
+    #[arg(long, value_name = "URL", default_value = host::DEFAULT_ENDPOINT)]
+    endpoint: String,
+    #[command(flatten)]
+    host: HostRootArgs,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct SetDataAsideArgs {
+    /// The member's data directory.
+    #[arg(value_name = "DIR", default_value = "/var/lib/etcd")]
+    data_dir: PathBuf,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct KubeadmBackupArgs {
+    /// File to write, which must not exist.
+    file: PathBuf,
+    /// Client URL of the member (default: the first of --listen-client-urls in etcd.yaml).
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// CA of the member (default: --trusted-ca-file in etcd.yaml).
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// Client certificate (default: --cert-file in etcd.yaml).
+    #[arg(long, value_name = "FILE")]
+    cert: Option<PathBuf>,
+    /// Key of the client certificate (default: --key-file in etcd.yaml).
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    #[command(flatten)]
+    host: HostRootArgs,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(group = clap::ArgGroup::new("moment").args(["to_time", "to_revision", "latest"]))]
+pub struct ClusterRestoreArgs {
+    /// Snapshot file, or a directory whose newest backup of cluster-backup is restored.
+    #[arg(required_unless_present_any = ["archive", "undo"])]
+    #[arg(conflicts_with_all = ["archive", "undo", "moment", "timeline", "lost"])]
+    backup: Option<PathBuf>,
+    /// Restore all hosts from the operator's archive (default: the one in etcd.yaml).
+    #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    #[arg(requires = "moment", conflicts_with = "undo")]
+    archive: Option<String>,
+    #[command(flatten)]
+    point: ArchivePoint,
+    /// With --archive: restore the latest state.
+    #[arg(long)]
+    latest: bool,
+    /// With --archive: a host that is permanently lost. Its Node is deleted. May be repeated.
+    #[arg(long, value_name = "NODE")]
+    lost: Vec<String>,
+    /// Time to wait for each container to stop, and for the member to respond.
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 600)]
+    timeout: u32,
+    /// Client URL of the member (default: the one in its manifest).
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Under kubeadm: etcd.local.dataDir of kubeadm-config (default: /var/lib/etcd).
+    #[arg(long, value_name = "DIR", value_parser = parse_yaml_safe_path)]
+    data_dir: Option<String>,
+    /// Raise the revision by N (default: above every revision that was issued).
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<u64>,
+    /// Manifest that starts the restored member (default: the host's own).
+    #[arg(long, value_name = "FILE")]
+    restore_pod: Option<PathBuf>,
+    #[arg(long, hide = true, value_parser = reject_unsupported_to_flag)]
+    to: Option<String>,
+    #[command(flatten)]
+    undo: UndoArgs,
+    #[command(flatten)]
+    consent: ConsentArgs,
+    #[command(flatten)]
+    host: HostRootArgs,
+}
+
+impl ClusterRestoreArgs {
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout.into())
+    }
+}
+
+/// Parses an absolute path that can be written to a manifest without quoting.
+fn parse_yaml_safe_path(text: &str) -> anyhow::Result<String> {
+    let path = text.trim_end_matches('/');
+    let has_only_safe_chars = path.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c));
+    ensure!(
+        path.starts_with('/') && has_only_safe_chars,
+        "specify an absolute path of letters, digits and ._/-"
+    );
+    Ok(path.to_owned())
+}
+
+fn reject_unsupported_to_flag(_: &str) -> anyhow::Result<String> {
+    bail!("omit --to: kubeadm upgrade would switch from another directory back to the old data")
+}
+
+impl KubeadmCommand {
+    /// Runs the command. The exit code is 1 after a failure, and 130 after SIGINT or SIGTERM.
+    pub fn run(&self) -> ExitCode {
+        // Keep all new files private, because backups contain all of the cluster's Secrets.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+
+        match self {
+            KubeadmCommand::ClusterBackup(args) => run_on_host(&args.host, |host| {
+                host.defer_signals(|| backup::run_cluster_backup(host, args))
+            }),
+            KubeadmCommand::KubeadmBackup(args) => run_on_host(&args.host, |host| {
+                host.defer_signals(|| backup::run_kubeadm_backup(host, args))
+            }),
+            KubeadmCommand::ClusterRestore(args) => {
+                run_on_host(&args.host, |host| match (&args.backup, &args.archive) {
+                    (Some(backup), _) => restore::run(host, args, backup),
+                    (None, Some(url)) => from_archive::run(host, args, url),
+                    (None, None) => restore::undo(host, args),
+                })
+            }
+            KubeadmCommand::SetDataAside(args) => {
+                to_exit_code(restore::set_data_aside(&args.data_dir))
+            }
+            KubeadmCommand::Crds => {
+                let items = crate::kinds::all_crds();
+                let list = serde_json::json!({"apiVersion": "v1", "kind": "List", "items": items});
+                print_line(format_args!("{list:#}"));
+                ExitCode::SUCCESS
+            }
+        }
+    }
+}
+
+fn run_on_host(
+    args: &HostRootArgs,
+    command: impl FnOnce(&RunbookHost) -> anyhow::Result<()>,
+) -> ExitCode {
+    let host = match RunbookHost::new(&args.root) {
+        Ok(host) => host,
+        Err(error) => return to_exit_code(Err(error)),
+    };
+    let result = command(&host);
+    let is_interrupted = result.is_err() && host.check_not_interrupted().is_err();
+    let exit_code = to_exit_code(result);
+    if is_interrupted { ExitCode::from(130) } else { exit_code }
+}

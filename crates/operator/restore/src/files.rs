@@ -1,0 +1,40 @@
+//! Helpers for files.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+/// Converts a `NotFound` error into `Ok(None)`.
+pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Replaces a file atomically and durably. The temporary name starts with a dot, so that the
+/// kubelet ignores it.
+pub fn write_atomically(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = directory.join(format!(".{name}.new"));
+    let mut file = mainstay_env_os::create_private_file(&temp_path)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temp_path, directory.join(name))?;
+    mainstay_env_os::sync_directory_if_supported(directory)
+}
+
+/// Returns the name and path of each entry, sorted. An unreadable directory is treated as empty.
+pub fn list_dir(directory: &Path) -> Vec<(String, PathBuf)> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut entries: Vec<_> = entries
+        .map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))
+        .collect();
+    entries.sort();
+    entries
+}
+
+/// Returns the current time for a file name, such as `20270102T235808.123Z`.
+pub fn format_now() -> String {
+    jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ").to_string()
+}

@@ -1,0 +1,79 @@
+//! Runs programs and waits for conditions, always with a timeout.
+
+use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+
+/// The interval at which a condition is checked.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// A step that copies a whole database gets this many times the timeout of other steps.
+pub const DATA_TIMEOUT_FACTOR: u32 = 12;
+
+/// Returns a command for the tool `name`. It is the one in the variable of that name in upper case,
+/// such as `ETCDCTL`, or the one next to this binary, or the one in `PATH`.
+pub fn tool_command(name: &str) -> Command {
+    let configured_path = std::env::var_os(name.to_uppercase()).filter(|path| !path.is_empty());
+    let sibling_path = std::env::current_exe().ok().map(|path| path.with_file_name(name));
+    let path = configured_path.map(PathBuf::from).or(sibling_path.filter(|path| path.exists()));
+    let mut command = Command::new(path.unwrap_or_else(|| name.into()));
+    command.stdin(Stdio::null());
+    command
+}
+
+/// Runs a command, and returns its standard output. If it fails, the error has its standard error.
+pub fn run_command(command: &mut Command, timeout: Duration) -> Result<String> {
+    let output = run_to_completion(command.stdout(Stdio::piped()).stderr(Stdio::piped()), timeout)?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Runs a command that must succeed, and kills it after `timeout`. It inherits the streams that the
+/// caller has not redirected.
+pub fn run_to_completion(command: &mut Command, timeout: Duration) -> Result<Output> {
+    let name = command.get_program().display().to_string();
+    let child = command.spawn().with_context(|| format!("{name} cannot be run"))?;
+    let pid = Pid::from_child(&child);
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || sender.send(child.wait_with_output()));
+
+    let Ok(output) = receiver.recv_timeout(timeout) else {
+        // This fails only if the process has just exited.
+        let _ = kill_process(pid, Signal::KILL);
+        bail!("{name} has not finished after {timeout:?}");
+    };
+    let output = output.with_context(|| name.clone())?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let separator = if stderr.is_empty() { "" } else { ": " };
+    ensure!(
+        output.status.success(),
+        "{name} failed ({}){separator}{}",
+        output.status,
+        stderr.trim()
+    );
+    Ok(output)
+}
+
+/// Repeats `attempt` until it succeeds. After `timeout`, returns its last error.
+pub fn retry<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let start = Instant::now();
+    loop {
+        let result = attempt();
+        if result.is_ok() || start.elapsed() >= timeout {
+            return result.with_context(|| format!("timed out after {timeout:?}"));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Runs a future on a runtime of its own. That closes its connections, for which a member that
+/// stops would wait.
+pub fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(future);
+    // A name lookup or a copy that hangs must not delay the caller.
+    runtime.shutdown_background();
+    result
+}

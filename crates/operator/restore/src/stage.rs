@@ -1,0 +1,229 @@
+//! Prepares the only member of a new cluster next to the old data, and tries it in isolation.
+//!
+//! During the trial, the member listens only on Unix sockets in a private directory. So no client
+//! or peer can reach it, and a cluster with a root password is never unprotected.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, bail};
+use mainstay_client::ClientOptions;
+use mainstay_config::table::env_var_name;
+use mainstay_env_os::OsDisk;
+use mainstay_snapshot_file::{
+    AlarmPolicy, InitialMembers, RestoreOptions, choose_unused_revision, read_latest_revision,
+};
+use mainstay_wal::WalOptions;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+
+use crate::etcd::{EtcdClientPool, HEALTH_PATH, http_get};
+use crate::process::{DATA_TIMEOUT_FACTOR, block_on, retry};
+use crate::{Backup, MemberDir, MemberSettings, Risk};
+
+/// Prefixes of the flags through which a member reaches beyond its data directory. A trial runs
+/// with all other flags.
+const EXTERNAL_FLAG_PREFIXES: [&str; 10] = [
+    "archive-",
+    "audit-",
+    "config-file",
+    "discovery",
+    "enable-distributed-tracing",
+    "enable-log-rotation",
+    "force-new-cluster",
+    "initial-cluster-state",
+    "listen-",
+    "log",
+];
+
+/// What to stage, and how.
+#[derive(Clone, Copy)]
+pub struct StageOptions<'a> {
+    /// The data, or `None` for an empty cluster.
+    pub backup: Option<&'a Backup>,
+    /// The amount to add to the revision. By default, it is raised above every one that was issued.
+    pub bump_revision: Option<u64>,
+    /// Enables authentication with this password, unless the backup has it enabled.
+    pub root_password: Option<&'a str>,
+    /// The risks that the administrator has accepted.
+    pub accepted: &'a [Risk],
+    /// The timeout of an ordinary step.
+    pub timeout: Duration,
+}
+
+/// A member that is ready in [`MemberDir::staged`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StagedMember {
+    /// The ID of the new cluster.
+    pub cluster_id: u64,
+    /// The size of the database.
+    pub db_bytes: u64,
+    /// What could not be checked.
+    pub warnings: Vec<String>,
+}
+
+impl StagedMember {
+    /// Describes the member that is staged in `dir`.
+    pub fn read(dir: &MemberDir) -> Result<StagedMember> {
+        let staged_dir = dir.staged();
+        Ok(StagedMember {
+            cluster_id: staged_dir.read_wal_metadata()?.cluster.0,
+            db_bytes: fs::metadata(staged_dir.db_path())?.len(),
+            warnings: Vec::new(),
+        })
+    }
+}
+
+/// Stages and tries a member. The old member may be running, and is not affected.
+pub fn stage_member(settings: &MemberSettings, options: StageOptions<'_>) -> Result<StagedMember> {
+    let dir = &settings.data_dir;
+    let staging_dir = dir.create_staging_dir()?;
+    // A new token yields IDs that no earlier cluster has had, so old members cannot connect.
+    let token = format!("restored-{}", UNIX_EPOCH.elapsed()?.as_nanos());
+    if let Some(backup) = options.backup {
+        restore_backup(settings, backup, &token, options)
+            .with_context(|| format!("cannot restore {}", backup.path.display()))?;
+    }
+
+    let trial = || {
+        let warnings = settings.check_files()?;
+        if let Some(binary) = &settings.invocation.binary {
+            run_trial(build_trial_command(settings, binary, &token)?, &staging_dir, options)?;
+        }
+        anyhow::Ok(warnings)
+    };
+    let warnings = match trial() {
+        Ok(warnings) => warnings,
+        // The trial also creates an empty cluster, and sets the password.
+        Err(error) if options.backup.is_none() || options.root_password.is_some() => bail!(error),
+        Err(error) => {
+            let explanation = format!("the member would not start with its settings: {error:#}");
+            Risk::FailedTrial.require(options.accepted, &explanation)?;
+            vec![explanation]
+        }
+    };
+    Ok(StagedMember { warnings, ..StagedMember::read(dir)? })
+}
+
+fn restore_backup(
+    settings: &MemberSettings,
+    backup: &Backup,
+    token: &str,
+    options: StageOptions<'_>,
+) -> Result<()> {
+    let StageOptions { bump_revision, accepted, .. } = options;
+    let dir = &settings.data_dir;
+    // The copy must not fill the disk of the running member.
+    let backup_bytes = fs::metadata(&backup.path)?.len();
+    crate::check_space(dir.path().display(), dir.free_bytes(), backup_bytes)?;
+
+    let name = &settings.config.name;
+    let peer_urls = BTreeMap::from([(name.clone(), settings.peer_urls()?)]);
+    let latest_revision = read_latest_revision(&OsDisk, &backup.path)?;
+    let unused_revision = choose_unused_revision(latest_revision, UNIX_EPOCH.elapsed()?);
+    let accepts_corrupt = accepted.contains(&Risk::CorruptAlarm);
+    let staged_dir = dir.staged();
+    let options = RestoreOptions {
+        snapshot: &backup.path,
+        data_dir: staged_dir.path(),
+        wal_dir: None,
+        initial_members: &InitialMembers::new(&peer_urls, token, name)?,
+        skip_hash_check: !backup.has_checksum,
+        bump_revision: bump_revision.unwrap_or(0),
+        revision_min: if bump_revision.is_some() { 0 } else { unused_revision },
+        alarms: if accepts_corrupt { AlarmPolicy::Drop } else { AlarmPolicy::RejectCorrupt },
+        target_version: None,
+        wal: WalOptions::default(),
+    };
+    mainstay_snapshot_file::restore(&(Arc::new(OsDisk) as _), &options, &mut |_| {})?;
+    Ok(())
+}
+
+/// Passes the settings as variables, because an older etcd ignores those that it does not know.
+fn build_trial_command(settings: &MemberSettings, binary: &Path, token: &str) -> Result<Command> {
+    let name = &settings.config.name;
+    let peer_urls = settings.peer_urls()?;
+    let members: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
+    let client_urls = settings.config.advertise_client_urls.iter().map(ToString::to_string);
+
+    let mut flags = settings.flags.clone();
+    flags.retain(|name, _| !EXTERNAL_FLAG_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
+    flags.extend([
+        ("data-dir", settings.data_dir.staged().path().display().to_string()),
+        ("advertise-client-urls", Vec::from_iter(client_urls).join(",")),
+        ("initial-advertise-peer-urls", peer_urls.join(",")),
+        ("initial-cluster", members.join(",")),
+        ("initial-cluster-token", token.to_owned()),
+        ("log-level", "error".to_owned()),
+    ]);
+
+    let mut command = Command::new(binary);
+    command.current_dir(&settings.invocation.working_dir).env_clear();
+    let other_variables = settings.invocation.env.iter().cloned();
+    // systemd would take the trial's notifications for those of the unit.
+    command.envs(other_variables.filter(|(name, _)| {
+        !name.starts_with("ETCD_") && !matches!(name.as_str(), "NOTIFY_SOCKET" | "JOURNAL_STREAM")
+    }));
+    command.envs(flags.into_iter().map(|(name, value)| (env_var_name(name), value)));
+    Ok(command)
+}
+
+/// Starts the member, waits until it is healthy, sets the root password, and stops it.
+fn run_trial(mut command: Command, staging_dir: &Path, options: StageOptions<'_>) -> Result<()> {
+    // The path of a Unix socket has at most 107 bytes, which a data directory may exceed.
+    let staging_handle = File::open(staging_dir)?;
+    let short_path = format!("/proc/{}/fd/{}", std::process::id(), staging_handle.as_raw_fd());
+    let client_url = format!("unix://{short_path}/client");
+    command.env("ETCD_LISTEN_CLIENT_URLS", &client_url);
+    command.env("ETCD_LISTEN_PEER_URLS", format!("unix://{short_path}/peer"));
+
+    let log_path = staging_dir.join("log");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log_path)?);
+    let name = command.get_program().display().to_string();
+    let mut member = TrialMember(command.spawn().with_context(|| format!("cannot run {name}"))?);
+
+    let exit_status = retry(options.timeout.saturating_mul(DATA_TIMEOUT_FACTOR), || {
+        let exit_status = member.0.try_wait()?;
+        if exit_status.is_none() {
+            block_on(http_get(&client_url, &ClientOptions::default(), HEALTH_PATH))?;
+        }
+        Ok(exit_status)
+    })?;
+    if let Some(exit_status) = exit_status {
+        bail!("{name} failed ({exit_status}): {}", read_last_error(&log_path));
+    }
+
+    if let Some(password) = options.root_password {
+        let etcd = EtcdClientPool::new(ClientOptions::default());
+        block_on(async { Ok(etcd.enable_auth(&client_url, password).await?) })?;
+    }
+    kill_process(Pid::from_child(&member.0), Signal::TERM)?;
+    retry(options.timeout, || member.0.try_wait()?.context("the member does not stop"))?;
+    Ok(())
+}
+
+/// Returns the message and the error of a log's last JSON line, or else its first line.
+fn read_last_error(log_path: &Path) -> String {
+    let log = fs::read_to_string(log_path).unwrap_or_default();
+    let parse_line = |line| serde_json::from_str::<serde_json::Value>(line).ok();
+    let Some(entry) = log.lines().rev().find_map(parse_line) else {
+        return log.lines().next().unwrap_or_default().to_owned();
+    };
+    let fields = ["msg", "error"].into_iter().filter_map(|name| entry[name].as_str());
+    Vec::from_iter(fields).join(": ")
+}
+
+/// A process that is killed on drop.
+struct TrialMember(Child);
+
+impl Drop for TrialMember {
+    fn drop(&mut self) {
+        // This fails only if the process has already exited.
+        let _ = self.0.kill();
+    }
+}
