@@ -95,12 +95,12 @@ sections:
         needs: [cargo-nextest]
         work: &states {states: 'checked (\d+) states'}
       - name: supervisor-model
-        claim: The [supervisor](../design/supervisor.md#the-model) loses no write of three members after three faults
+        claim: The [supervisor](../design/hosts.md#the-model) loses no write of three members after three faults
         command: MAINSTAY_SOAK=1 .ci/test basic satisfy_all_properties --no-capture
         needs: [cargo-nextest]
         work: *states
       - name: loom
-        claim: The [protocols between threads](../design/consensus-threading.md#protocols-between-threads) have no race within loom's bounds
+        claim: The [protocols between threads](../design/writes.md#protocols-between-threads) have no race within loom's bounds
         command: MAINSTAY_SOAK=1 .ci/test basic -E 'package(mainstay-sync)'
         needs: [cargo-nextest]
         work: &tests {tests passed: 'Summary .* run: (\d+) passed'}
@@ -255,6 +255,16 @@ sections:
         command: .ci/hosts disasters
         needs: *hosts
         work: *assertions
+      - name: hosts-restores
+        claim: Mistaken restores stop no member, drills are harmless, and hosts that hang block nothing
+        command: .ci/hosts restores hangs archive
+        needs: *hosts
+        work: *assertions
+      - name: hosts-undo
+        claim: A restore that is killed at any step can be undone, with the undo killed at each step
+        command: .ci/hosts undo
+        needs: *hosts
+        work: *assertions
       - name: hosts-mistakes
         claim: An administrator's mistakes lose no data
         command: .ci/shipped .ci/hosts mistakes
@@ -308,6 +318,11 @@ sections:
       - name: archive-and-keys
         claim: A restore reaches back before a key rotation
         command: .ci/shipped .ci/test operator archive_and_keys
+        needs: *kubeadm
+        work: *scenarios
+      - name: undo-encryption
+        claim: Undoing a restore from before encryption brings the keys back
+        command: .ci/shipped .ci/test operator undo_of_restore
         needs: *kubeadm
         work: *scenarios
       - name: rollouts

@@ -32,6 +32,19 @@ jobs:
       - if: failure()
         run: tail -n 100 target/evidence/*.log
 
+  hosts:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:bookworm
+      options: --privileged --init --cgroupns=host --shm-size=2g --volume /tmp
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/setup
+        with:
+          go: "true"
+      - run: bash .ci/hosts
+
   coverage:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
