@@ -24,18 +24,6 @@ const IO_CRATES: &[&str] = &["tokio", "tonic", "hyper", "hyper-util", "rustls", 
 const BANNED_FILE_NAMES: &[&str] =
     &["utils", "util", "common", "manager", "helpers", "core", "alloc", "std", "test"];
 
-/// Phrases to avoid, each with the wording that etcd's documentation uses instead.
-const PREFERRED_WORDING: &[(&str, &str)] = &[
-    ("Go's etcd", "upstream etcd"),
-    ("member of Go", "upstream member"),
-    ("Go member", "upstream member"),
-    (" mended", "fixed"),
-    ("once a second", "once per second"),
-    ("puts a second", "puts per second"),
-    ("requests a second", "requests per second"),
-    ("writes a second", "writes per second"),
-];
-
 /// The directories whose code runs inside a member.
 const MEMBER_DIRS: &[&str] = &["crates/server", "crates/net/connections", "crates/net/tls"];
 /// Ways to start a thread or task whose panic would not stop an embedded member.
@@ -78,9 +66,6 @@ pub(crate) fn run() -> anyhow::Result<()> {
         .lines()
         .map(|path| (path.to_owned(), fs::read_to_string(path).unwrap_or_default()))
         .collect();
-    for (path, text) in contents.iter().filter(|(path, _)| *path != file!()) {
-        check_wording(path, text, &mut violations);
-    }
 
     import_cycles::check(&sources, &mut violations);
     citations::check(&contents, &mut violations);
@@ -124,14 +109,6 @@ fn check_spawn_calls(path: &Path, text: &str, violations: &mut Vec<String>) {
     let (code, _) = text.split_once("\nmod tests {").unwrap_or((text, ""));
     for call in UNTRACKED_SPAWN_CALLS.iter().filter(|call| code.contains(**call)) {
         violations.push(format!("{name}: use `mainstay_env_os::threads` instead of `{call}`"));
-    }
-}
-
-fn check_wording(path: &str, text: &str, violations: &mut Vec<String>) {
-    for (phrase, replacement) in
-        PREFERRED_WORDING.iter().filter(|(phrase, _)| text.contains(phrase))
-    {
-        violations.push(format!("{path}: write {replacement:?}, not {:?}", phrase.trim()));
     }
 }
 

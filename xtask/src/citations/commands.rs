@@ -139,7 +139,8 @@ impl Checker<'_> {
         for flag in parts.next().unwrap_or_default().iter().filter_map(|arg| parse_flag(arg)) {
             // The operator includes the global flags of etcdctl.
             let [_, etcdctl, _] = &self.repository.commands;
-            let exists = package.flags.contains(&flag[2..]) || has_flag(etcdctl, flag);
+            let exists =
+                self.repository.has_package_flag(package, &flag[2..]) || has_flag(etcdctl, flag);
             self.require(exists, "flag", flag);
         }
         self.check_command(parts.next().unwrap_or_default());

@@ -1,6 +1,7 @@
 //! An index of what documents can cite. It is read from the sources, so that it needs no build.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::LazyLock;
 
 use clap::{Arg, Command, CommandFactory as _};
@@ -42,6 +43,8 @@ pub(super) struct Package {
     pub(super) dir: String,
     /// The names of its binaries and examples.
     pub(super) programs: BTreeSet<String>,
+    /// The names of the dependencies that it takes from the workspace.
+    pub(super) dependencies: BTreeSet<String>,
     /// The flags that it defines with clap, without dashes.
     pub(super) flags: BTreeSet<String>,
     pub(super) tests: Vec<Test>,
@@ -98,6 +101,19 @@ impl<'a> Repository<'a> {
     pub(super) fn package(&self, name: &str) -> Option<&Package> {
         self.packages.iter().find(|package| package.name == name)
     }
+
+    /// Returns whether a package defines a flag (without dashes), itself or through the libraries
+    /// of its own layer that it links.
+    pub(super) fn has_package_flag(&self, package: &Package, flag: &str) -> bool {
+        let layer = Path::new(&package.dir).parent();
+        let mut libraries = package
+            .dependencies
+            .iter()
+            .filter_map(|name| self.package(name))
+            .filter(|library| Path::new(&library.dir).parent() == layer);
+        package.flags.contains(flag)
+            || libraries.any(|library| self.has_package_flag(library, flag))
+    }
 }
 
 fn list_identifiers(code: &BTreeMap<&str, String>) -> String {
@@ -118,7 +134,13 @@ fn parse_manifest(path: &str, text: &str) -> Option<Package> {
         .filter_map(|line| line.strip_prefix("name = "))
         .map(|name| name.trim_matches('"').to_owned());
     let name = names.next()?;
-    Some(Package { name, dir, programs: names.collect(), ..Package::default() })
+    let dependencies = text
+        .lines()
+        .take_while(|line| *line != "[dev-dependencies]")
+        .filter_map(|line| line.strip_suffix(".workspace = true"))
+        .map(str::to_owned)
+        .collect();
+    Some(Package { name, dir, programs: names.collect(), dependencies, ..Package::default() })
 }
 
 impl Package {
