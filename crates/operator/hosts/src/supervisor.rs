@@ -1,5 +1,5 @@
 //! The `supervise` command runs one member and keeps it in its cluster
-//! (`docs/design/supervisor.md`).
+//! (`docs/design/hosts.md`).
 //!
 //! The supervisor repeatedly observes the cluster and executes the step chosen by [`next_step`]. A
 //! member whose stored address is this host's is started immediately, without contacting other

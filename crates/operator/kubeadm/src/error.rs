@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use mainstay_operator_plan::{KubeComponent, RolloutObstacle};
-use mainstay_restore::etcd::EtcdError;
+use mainstay_restore::etcd::EtcdRequestError;
 
 use crate::api::ApiError;
 use crate::keys::KeyDerivationError;
@@ -16,7 +16,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Api(#[from] ApiError),
     #[error(transparent)]
-    Etcd(#[from] EtcdError),
+    Etcd(#[from] EtcdRequestError),
     #[error(transparent)]
     Key(#[from] KeyDerivationError),
     #[error(transparent)]
@@ -38,7 +38,7 @@ pub(crate) enum Error {
     #[error("the object etcd cannot be read")]
     SpecUnknown,
     #[error("{0}: {1}")]
-    NoMemberList(String, EtcdError),
+    NoMemberList(String, EtcdRequestError),
     #[error("this host is not managed until cluster-restore.sh has finished or undone its restore")]
     UnfinishedRestore,
     #[error("etcd and kube-apiserver are stopped for the restore on {0}")]

@@ -1,4 +1,4 @@
-//! Plans of the `cluster` commands, which manage plain hosts (`docs/design/cluster-commands.md`).
+//! Plans of the `cluster` commands, which manage plain hosts (`docs/design/hosts.md`).
 //!
 //! A plan depends only on a [`ClusterSurvey`], so an interrupted command resumes by planning again.
 //! A plan may also cover only what is needed to get a quorum, and the next survey shows the rest.

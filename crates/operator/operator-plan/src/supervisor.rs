@@ -1,4 +1,4 @@
-//! Decisions of the supervisor that starts and monitors one member (`docs/design/supervisor.md`).
+//! Decisions of the supervisor that starts and monitors one member (`docs/design/hosts.md`).
 //!
 //! A cluster has a fixed list of hosts, such as the pods of a StatefulSet, and a host is identified
 //! by its index in that list. The hosts with an index below the desired cluster size are the

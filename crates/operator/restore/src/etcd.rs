@@ -34,7 +34,7 @@ pub struct EtcdClientPool {
 /// A failed request to an etcd member.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error message describes each variant")]
-pub enum EtcdError {
+pub enum EtcdRequestError {
     #[error(transparent)]
     Connect(Box<ConnectError>),
     #[error("{}", .0.message())]
@@ -43,16 +43,16 @@ pub enum EtcdError {
     Timeout,
 }
 
-impl EtcdError {
+impl EtcdRequestError {
     /// Returns whether the member responded with the given etcd API error.
     pub fn is_api_error(&self, api_error: &errors::EtcdError) -> bool {
         let status = match self {
-            EtcdError::Refused(status) => status,
-            EtcdError::Connect(error) => match &**error {
+            EtcdRequestError::Refused(status) => status,
+            EtcdRequestError::Connect(error) => match &**error {
                 ConnectError::LoginRejected(status) => status,
                 _ => return false,
             },
-            EtcdError::Timeout => return false,
+            EtcdRequestError::Timeout => return false,
         };
         errors::find_by_message(status.message()) == Some(*api_error)
     }
@@ -68,14 +68,14 @@ impl EtcdClientPool {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn client(&self, endpoint: &str) -> Result<Client, EtcdError> {
+    async fn client(&self, endpoint: &str) -> Result<Client, EtcdRequestError> {
         if let Some(client) = self.clients().get(endpoint) {
             return Ok(client.clone());
         }
 
         let client = Client::connect(endpoint, &self.options)
             .await
-            .map_err(|error| EtcdError::Connect(Box::new(error)))?;
+            .map_err(|error| EtcdRequestError::Connect(Box::new(error)))?;
         self.clients().insert(endpoint.to_owned(), client.clone());
         Ok(client)
     }
@@ -85,9 +85,10 @@ impl EtcdClientPool {
     async fn call_with_timeout<T>(
         &self,
         timeout: Duration,
-        call: impl Future<Output = Result<T, EtcdError>>,
-    ) -> Result<T, EtcdError> {
-        let result = tokio::time::timeout(timeout, call).await.unwrap_or(Err(EtcdError::Timeout));
+        call: impl Future<Output = Result<T, EtcdRequestError>>,
+    ) -> Result<T, EtcdRequestError> {
+        let result =
+            tokio::time::timeout(timeout, call).await.unwrap_or(Err(EtcdRequestError::Timeout));
         if result.is_err() {
             self.clients().clear();
         }
@@ -95,7 +96,7 @@ impl EtcdClientPool {
     }
 
     /// Lists the members with a linearizable read.
-    pub async fn members(&self, endpoint: &str) -> Result<Vec<pb::Member>, EtcdError> {
+    pub async fn members(&self, endpoint: &str) -> Result<Vec<pb::Member>, EtcdRequestError> {
         Ok(self.member_list(endpoint).await?.members)
     }
 
@@ -105,7 +106,7 @@ impl EtcdClientPool {
         &self,
         endpoint: &str,
         has_other_endpoint: bool,
-    ) -> Result<Vec<pb::Member>, EtcdError> {
+    ) -> Result<Vec<pb::Member>, EtcdRequestError> {
         let mut metadata = MetadataMap::new();
         if has_other_endpoint {
             metadata.insert(failover::HEADER, MetadataValue::from_static("true"));
@@ -114,7 +115,10 @@ impl EtcdClientPool {
     }
 
     /// Sends a linearizable `MemberList` request and returns the whole response.
-    pub async fn member_list(&self, endpoint: &str) -> Result<pb::MemberListResponse, EtcdError> {
+    pub async fn member_list(
+        &self,
+        endpoint: &str,
+    ) -> Result<pb::MemberListResponse, EtcdRequestError> {
         self.send_member_list(endpoint, MetadataMap::new()).await
     }
 
@@ -122,27 +126,27 @@ impl EtcdClientPool {
         &self,
         endpoint: &str,
         metadata: MetadataMap,
-    ) -> Result<pb::MemberListResponse, EtcdError> {
+    ) -> Result<pb::MemberListResponse, EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let mut request = tonic::Request::new(pb::MemberListRequest { linearizable: true });
             *request.metadata_mut() = metadata;
             let response =
-                client.cluster().member_list(request).await.map_err(EtcdError::Refused)?;
+                client.cluster().member_list(request).await.map_err(EtcdRequestError::Refused)?;
             Ok(response.into_inner())
         })
         .await
     }
 
     /// Returns the status of the member at `endpoint`.
-    pub async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse, EtcdError> {
+    pub async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse, EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let response = client
                 .maintenance()
                 .status(pb::StatusRequest {})
                 .await
-                .map_err(EtcdError::Refused)?;
+                .map_err(EtcdRequestError::Refused)?;
             Ok(response.into_inner())
         })
         .await
@@ -153,7 +157,7 @@ impl EtcdClientPool {
         let read_request = async {
             let client = self.client(endpoint).await?;
             let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
-            client.kv().range(request).await.map_err(EtcdError::Refused)
+            client.kv().range(request).await.map_err(EtcdRequestError::Refused)
         };
         self.call_with_timeout(REQUEST_TIMEOUT, read_request).await.is_ok()
     }
@@ -162,7 +166,7 @@ impl EtcdClientPool {
     pub(crate) async fn read_local_state(
         &self,
         endpoint: &str,
-    ) -> Result<(pb::RangeResponse, Vec<pb::Member>), EtcdError> {
+    ) -> Result<(pb::RangeResponse, Vec<pb::Member>), EtcdRequestError> {
         let client = self.call_with_timeout(REQUEST_TIMEOUT, self.client(endpoint)).await?;
         self.call_with_timeout(REQUEST_TIMEOUT * 5, async {
             let request = pb::RangeRequest {
@@ -172,9 +176,10 @@ impl EtcdClientPool {
                 serializable: true,
                 ..Default::default()
             };
-            let keys = client.kv().range(request).await.map_err(EtcdError::Refused)?;
+            let keys = client.kv().range(request).await.map_err(EtcdRequestError::Refused)?;
             let request = pb::MemberListRequest { linearizable: false };
-            let list = client.cluster().member_list(request).await.map_err(EtcdError::Refused)?;
+            let list =
+                client.cluster().member_list(request).await.map_err(EtcdRequestError::Refused)?;
             Ok((keys.into_inner(), list.into_inner().members))
         })
         .await
@@ -190,29 +195,34 @@ impl EtcdClientPool {
         self.members(endpoint).await?;
         let mut maintenance = self.client(endpoint).await?.maintenance();
         let response = maintenance.snapshot(pb::SnapshotRequest {}).await;
-        let mut stream = response.map_err(EtcdError::Refused)?.into_inner();
-        while let Some(chunk) = stream.message().await.map_err(EtcdError::Refused)? {
+        let mut stream = response.map_err(EtcdRequestError::Refused)?.into_inner();
+        while let Some(chunk) = stream.message().await.map_err(EtcdRequestError::Refused)? {
             write(&chunk.blob)?;
         }
         Ok(())
     }
 
     /// Returns whether a member has raised an alarm.
-    pub async fn has_alarm(&self, endpoint: &str) -> Result<bool, EtcdError> {
+    pub async fn has_alarm(&self, endpoint: &str) -> Result<bool, EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let response = client.maintenance().alarm(pb::AlarmRequest::default()).await;
-            Ok(!response.map_err(EtcdError::Refused)?.into_inner().alarms.is_empty())
+            Ok(!response.map_err(EtcdRequestError::Refused)?.into_inner().alarms.is_empty())
         })
         .await
     }
 
     /// Transfers leadership to the member `id`. `endpoint` must be the current leader.
-    pub async fn move_leader(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
+    pub async fn move_leader(&self, endpoint: &str, id: u64) -> Result<(), EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MoveLeaderRequest { target_id: id };
-            client.maintenance().move_leader(request).await.map(drop).map_err(EtcdError::Refused)
+            client
+                .maintenance()
+                .move_leader(request)
+                .await
+                .map(drop)
+                .map_err(EtcdRequestError::Refused)
         })
         .await
     }
@@ -222,44 +232,60 @@ impl EtcdClientPool {
         &self,
         endpoint: &str,
         peer_url: &str,
-    ) -> Result<Vec<pb::Member>, EtcdError> {
+    ) -> Result<Vec<pb::Member>, EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let peer_urls = vec![peer_url.to_owned()];
             let request = pb::MemberAddRequest { peer_ur_ls: peer_urls, is_learner: true };
             let response =
-                client.cluster().member_add(request).await.map_err(EtcdError::Refused)?;
+                client.cluster().member_add(request).await.map_err(EtcdRequestError::Refused)?;
             Ok(response.into_inner().members)
         })
         .await
     }
 
     /// Promotes a learner to a voter. Fails if the learner has not caught up.
-    pub async fn promote_learner(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
+    pub async fn promote_learner(&self, endpoint: &str, id: u64) -> Result<(), EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberPromoteRequest { id };
-            client.cluster().member_promote(request).await.map(drop).map_err(EtcdError::Refused)
+            client
+                .cluster()
+                .member_promote(request)
+                .await
+                .map(drop)
+                .map_err(EtcdRequestError::Refused)
         })
         .await
     }
 
     /// Removes the member `id` from the cluster.
-    pub async fn remove_member(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
+    pub async fn remove_member(&self, endpoint: &str, id: u64) -> Result<(), EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberRemoveRequest { id };
-            client.cluster().member_remove(request).await.map(drop).map_err(EtcdError::Refused)
+            client
+                .cluster()
+                .member_remove(request)
+                .await
+                .map(drop)
+                .map_err(EtcdRequestError::Refused)
         })
         .await
     }
 
     /// Sets the root password and enables authentication. Returns false if it was already enabled.
-    pub async fn enable_auth(&self, endpoint: &str, password: &str) -> Result<bool, EtcdError> {
+    pub async fn enable_auth(
+        &self,
+        endpoint: &str,
+        password: &str,
+    ) -> Result<bool, EtcdRequestError> {
         self.call_with_timeout(REQUEST_TIMEOUT * 5, async {
             let mut auth = self.client(endpoint).await?.auth();
-            let status =
-                auth.auth_status(pb::AuthStatusRequest {}).await.map_err(EtcdError::Refused)?;
+            let status = auth
+                .auth_status(pb::AuthStatusRequest {})
+                .await
+                .map_err(EtcdRequestError::Refused)?;
             if status.into_inner().enabled {
                 return Ok(false);
             }
@@ -280,11 +306,11 @@ impl EtcdClientPool {
                 password,
                 ..Default::default()
             };
-            auth.user_change_password(password_request).await.map_err(EtcdError::Refused)?;
+            auth.user_change_password(password_request).await.map_err(EtcdRequestError::Refused)?;
 
             let grant_request = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
-            auth.user_grant_role(grant_request).await.map_err(EtcdError::Refused)?;
-            auth.auth_enable(pb::AuthEnableRequest {}).await.map_err(EtcdError::Refused)?;
+            auth.user_grant_role(grant_request).await.map_err(EtcdRequestError::Refused)?;
+            auth.auth_enable(pb::AuthEnableRequest {}).await.map_err(EtcdRequestError::Refused)?;
             Ok(true)
         })
         .await
@@ -296,7 +322,7 @@ impl EtcdClientPool {
         endpoint: &str,
         prefix: &str,
         mut visit: impl FnMut(&[u8], &[u8]),
-    ) -> Result<i64, EtcdError> {
+    ) -> Result<i64, EtcdRequestError> {
         let client = self.call_with_timeout(REQUEST_TIMEOUT, self.client(endpoint)).await?;
         let mut range_end = prefix.as_bytes().to_vec();
         // The prefix ends with a slash, so incrementing its last byte cannot overflow.
@@ -315,7 +341,7 @@ impl EtcdClientPool {
                 ..Default::default()
             };
             let mut kv = client.kv();
-            let range_call = async { kv.range(request).await.map_err(EtcdError::Refused) };
+            let range_call = async { kv.range(request).await.map_err(EtcdRequestError::Refused) };
             let response =
                 self.call_with_timeout(REQUEST_TIMEOUT * 5, range_call).await?.into_inner();
 
@@ -336,12 +362,12 @@ impl EtcdClientPool {
     }
 
     /// Removes the history before `revision`, and waits until this member has deleted the rows.
-    pub async fn compact(&self, endpoint: &str, revision: i64) -> Result<(), EtcdError> {
+    pub async fn compact(&self, endpoint: &str, revision: i64) -> Result<(), EtcdRequestError> {
         self.call_with_timeout(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::CompactionRequest { revision, physical: true };
             loop {
-                match client.kv().compact(request).await.map_err(EtcdError::Refused) {
+                match client.kv().compact(request).await.map_err(EtcdRequestError::Refused) {
                     // Kubernetes renews Leases every few seconds, so the revision will soon exist.
                     Err(error) if error.is_api_error(&errors::FUTURE_REV) => {
                         tokio::time::sleep(FUTURE_REVISION_RETRY_DELAY).await;
@@ -354,11 +380,16 @@ impl EtcdClientPool {
     }
 
     /// Defragments the member at `endpoint`, so that its file has no free pages with old values.
-    pub async fn defragment(&self, endpoint: &str) -> Result<(), EtcdError> {
+    pub async fn defragment(&self, endpoint: &str) -> Result<(), EtcdRequestError> {
         self.call_with_timeout(DEFRAGMENT_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::DefragmentRequest {};
-            client.maintenance().defragment(request).await.map(drop).map_err(EtcdError::Refused)
+            client
+                .maintenance()
+                .defragment(request)
+                .await
+                .map(drop)
+                .map_err(EtcdRequestError::Refused)
         })
         .await
     }

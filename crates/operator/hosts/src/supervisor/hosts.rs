@@ -21,7 +21,7 @@ use mainstay_operator_plan::supervisor::{
 };
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_restore::MemberDir;
-use mainstay_restore::etcd::{EtcdClientPool, EtcdError, find_metric, http_get};
+use mainstay_restore::etcd::{EtcdClientPool, EtcdRequestError, find_metric, http_get};
 use mainstay_startup_files::tls_settings;
 use mainstay_tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -356,7 +356,7 @@ pub(crate) async fn fetch_peer_members(
 }
 
 /// Returns the error's message if a password or certificate caused it, which waiting cannot fix.
-fn describe_credential_error(error: &EtcdError) -> Option<String> {
+fn describe_credential_error(error: &EtcdRequestError) -> Option<String> {
     let outer_error: &(dyn std::error::Error + 'static) = error;
     let causes = std::iter::successors(Some(outer_error), |cause| cause.source());
     // TLS reports a rejected certificate as invalid data.
@@ -366,8 +366,7 @@ fn describe_credential_error(error: &EtcdError) -> Option<String> {
     let is_auth_error = [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY]
         .iter()
         .any(|api_error| error.is_api_error(api_error));
-    let is_tls_file_error =
-        matches!(error, EtcdError::Connect(cause) if matches!(**cause, ConnectError::File { .. }));
+    let is_tls_file_error = matches!(error, EtcdRequestError::Connect(cause) if matches!(**cause, ConnectError::File { .. }));
     (is_tls_failure || is_auth_error || is_tls_file_error).then(|| error.to_string())
 }
 

@@ -1,5 +1,5 @@
 //! Checks the supervisor's decisions in every reachable state of a model.
-//! `docs/design/supervisor.md` states the bounds, and what is assumed.
+//! `docs/design/hosts.md` states the bounds, and what is assumed.
 
 mod model;
 mod world;
