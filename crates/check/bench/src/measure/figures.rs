@@ -185,6 +185,21 @@ impl Figures {
     }
 }
 
+/// Reads one cell of a table that [`Figures::to_markdown`] wrote, with the precision shown there.
+/// Returns `None` unless `text` has such a cell with a value for each side.
+pub(crate) fn parse_markdown_cell(text: &str, row: &str, measure: Measure) -> Option<PerSide<f64>> {
+    let find_cells = |prefix: &str| {
+        let line = text.lines().find(|line| line.starts_with(prefix))?;
+        Some(line.split('|').map(str::trim))
+    };
+    let column_index = find_cells("| |")?.position(|heading| heading == measure.heading())?;
+    let cell = find_cells(&format!("| {row} |"))?.nth(column_index)?;
+
+    let (mainstay, reference) = cell.split("<br>").next()?.split_once(" / ")?;
+    let parse_number = |number: &str| number.replace(',', "").parse().ok();
+    Some(PerSide { mainstay: parse_number(mainstay)?, reference: parse_number(reference)? })
+}
+
 /// Formats a number with thousands separators, or with decimal places if it is small.
 pub(crate) fn format_number(value: f64) -> String {
     if value.fract() != 0.0 && value < 10.0 {
@@ -215,6 +230,19 @@ mod tests {
         let expected_row =
             "| put | 20 / 40<br>0.50 (0.25–1.50) | 20 / 40<br>**0.50 (0.25–1.50)** | 60 / 40 |";
         assert_eq!(figures.to_markdown().lines().nth(2), Some(expected_row));
+    }
+
+    #[test]
+    fn cell_is_read_back_from_table() {
+        let mut figures = Figures::default();
+        figures.add_run("put", Side::Mainstay, &[(Measure::Memory, 1.0), (Measure::Cpu, 0.5)]);
+        figures.add_run("put", Side::Reference, &[(Measure::Memory, 2.0), (Measure::Cpu, 1200.0)]);
+        let table = figures.to_markdown();
+
+        let values = parse_markdown_cell(&table, "put", Measure::Cpu).unwrap();
+        assert_eq!((values.mainstay, values.reference), (0.5, 1200.0));
+        assert!(parse_markdown_cell(&table, "range", Measure::Cpu).is_none());
+        assert!(parse_markdown_cell(&table, "put", Measure::P99).is_none());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use crate::measure::figures::{Figures, Measure};
+use crate::measure::figures::{Figure, Figures, Measure};
 
 const CHART_WIDTH: u32 = 760;
 /// Height in pixels of a pair of bars, including the gap to the next pair.
@@ -12,14 +12,29 @@ const ROW_HEIGHT: u32 = 46;
 const SIDE_STYLES: [(&str, RGBColor); 2] =
     [("Mainstay", RGBColor(0, 114, 178)), ("etcd", RGBColor(170, 170, 170))];
 
-/// Renders one column of `figures`, with a pair of bars for each row. Each pair has its own scale,
-/// because rows can differ by a factor of a thousand.
+/// Which value has the longest bar.
+#[derive(Clone, Copy)]
+pub(super) enum Scale {
+    /// The larger one of each pair, for rows that can differ by a factor of a thousand.
+    PerRow,
+    /// The largest one of the chart, so that rows can be compared with each other.
+    Shared,
+}
+
+/// Renders one column of `figures`, with a pair of bars for each row.
 pub(super) fn render_chart(
     title: &str,
     figures: &Figures,
     measure: Measure,
+    scale: Scale,
 ) -> anyhow::Result<String> {
     let rows: Vec<_> = figures.column(measure).collect();
+    let larger_value = |figure: &Figure| {
+        let values = figure.summarize();
+        values.mainstay.max(values.reference).max(f64::MIN_POSITIVE)
+    };
+    let largest_value = figures.column(measure).map(larger_value).fold(0.0, f64::max);
+
     let mut svg = String::new();
     let size = (CHART_WIDTH, ROW_HEIGHT * (rows.len() as u32 + 1));
     let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
@@ -40,7 +55,10 @@ pub(super) fn render_chart(
             text_style(HPos::Right),
         )])?;
 
-        let max_value = values.mainstay.max(values.reference).max(f64::MIN_POSITIVE);
+        let max_value = match scale {
+            Scale::PerRow => larger_value(figure),
+            Scale::Shared => largest_value,
+        };
         let bar_values = [values.mainstay, values.reference];
         let bar_tops = [row_top, row_top - 0.4];
         for ((value, (side, color)), bar_top) in bar_values.iter().zip(SIDE_STYLES).zip(bar_tops) {
@@ -75,7 +93,7 @@ mod tests {
         figures.add_run("put c64", Side::Mainstay, &[(Measure::Cpu, 21.04)]);
         figures.add_run("put c64", Side::Reference, &[(Measure::Cpu, 84.0)]);
 
-        let svg = render_chart("CPU", &figures, Measure::Cpu).unwrap();
+        let svg = render_chart("CPU", &figures, Measure::Cpu, Scale::PerRow).unwrap();
         for label in ["put c64", "Mainstay 21 µs", "etcd 84 µs"] {
             assert!(svg.contains(label), "{label} is not in {svg}");
         }

@@ -3,17 +3,19 @@
 //! Only the blocks between `<!-- bench report: NAME -->` and `<!-- end -->` are replaced.
 
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 
 use anyhow::Context as _;
 use clap::ValueEnum as _;
 
-use super::charts::render_chart;
+use super::charts::{Scale, render_chart};
 use super::results::{Provenance, SectionResult};
-use super::sections::{Chart, Headline, SECTIONS};
+use super::sections::{CHARTED_FAULTS, Chart, FAULTS_CHART, FAULTS_SECTION, Headline, SECTIONS};
 use crate::measure::conditions::limits::Conditions;
-use crate::measure::figures::format_number;
+use crate::measure::figures::{Figures, format_number, parse_markdown_cell};
 use crate::measure::report::print_line;
+use crate::measure::stats::Side;
 
 const README_PATH: &str = "README.md";
 const PAGE_PATH: &str = "docs/reference/performance.md";
@@ -54,7 +56,8 @@ pub(super) fn write(
     for (section, SectionResult { command_line, figures }) in SECTIONS.iter().zip(results) {
         let mut paragraphs = Vec::new();
         for Chart { file_name, title, measure } in section.charts {
-            write_file(&charts_dir.join(file_name), &render_chart(title, figures, *measure)?)?;
+            let svg = render_chart(title, figures, *measure, Scale::PerRow)?;
+            write_file(&charts_dir.join(file_name), &svg)?;
             paragraphs.push(format!("![{title}](performance/{file_name})"));
         }
         paragraphs.push(format!("```sh\n{command_line}\n```"));
@@ -62,8 +65,25 @@ pub(super) fn write(
         replace_block(&mut page, section.name, &paragraphs.join("\n\n"))?;
     }
 
+    write_file(&charts_dir.join(FAULTS_CHART.file_name), &render_faults_chart(&page)?)?;
     write_file(&output_dir.join(PAGE_PATH), &page)?;
     write_file(&output_dir.join(README_PATH), &readme)
+}
+
+/// Draws the chart of the README from the table on the performance page. The repository keeps no
+/// other results, so this lets a test compare the two, and redraw the chart without measuring.
+fn render_faults_chart(page: &str) -> anyhow::Result<String> {
+    let Chart { title, measure, .. } = FAULTS_CHART;
+    let table = &page[find_block(page, FAULTS_SECTION)?];
+
+    let mut figures = Figures::default();
+    for (row, label) in CHARTED_FAULTS {
+        // A smoke run measures only some faults.
+        let Some(values) = parse_markdown_cell(table, row, measure) else { continue };
+        figures.add_run(label, Side::Mainstay, &[(measure, values.mainstay)]);
+        figures.add_run(label, Side::Reference, &[(measure, values.reference)]);
+    }
+    render_chart(title, &figures, measure, Scale::Shared)
 }
 
 fn format_provenance(provenance: &Provenance) -> String {
@@ -115,6 +135,13 @@ fn format_headlines(provenance: &Provenance, results: &[SectionResult]) -> anyho
 }
 
 fn replace_block(document: &mut String, name: &str, contents: &str) -> anyhow::Result<()> {
+    let range = find_block(document, name)?;
+    document.replace_range(range, &format!("\n\n{contents}\n\n"));
+    Ok(())
+}
+
+/// Returns the byte range between the markers of a block.
+fn find_block(document: &str, name: &str) -> anyhow::Result<Range<usize>> {
     let marker = format!("<!-- bench report: {name} -->");
     let marker_offset = document.find(&marker).with_context(|| format!("{marker} is missing"))?;
     let start = marker_offset + marker.len();
@@ -122,9 +149,7 @@ fn replace_block(document: &mut String, name: &str, contents: &str) -> anyhow::R
         .find("<!--")
         .filter(|block_len| document[start + block_len..].starts_with(END_MARKER))
         .with_context(|| format!("{marker} is not followed by {END_MARKER}"))?;
-
-    document.replace_range(start..start + block_len, &format!("\n\n{contents}\n\n"));
-    Ok(())
+    Ok(start..start + block_len)
 }
 
 fn read_document(path: &str) -> anyhow::Result<String> {
@@ -140,6 +165,23 @@ fn write_file(path: &Path, contents: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn readme_chart_matches_published_table() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+        let page = fs::read_to_string(root.join(PAGE_PATH)).unwrap();
+        let svg = render_faults_chart(&page).unwrap();
+        for (row, label) in CHARTED_FAULTS {
+            let escaped_label = label.replace('\'', "&apos;");
+            assert!(svg.contains(&escaped_label), "the table has no row {row}");
+        }
+
+        let path = root.join(CHARTS_DIR).join(FAULTS_CHART.file_name);
+        if std::env::var_os("UPDATE").is_some() {
+            fs::write(&path, &svg).unwrap();
+        }
+        assert_eq!(fs::read_to_string(path).unwrap(), svg, "run this test with UPDATE=1");
+    }
 
     #[test]
     fn block_is_replaced_only_between_its_own_markers() {

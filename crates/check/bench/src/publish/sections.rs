@@ -36,6 +36,26 @@ impl Section {
     }
 }
 
+/// The section whose table the chart in the README shows.
+pub(super) const FAULTS_SECTION: &str = "faults";
+
+/// The chart in the README.
+pub(super) const FAULTS_CHART: Chart = Chart {
+    file_name: "faults.svg",
+    title: "Failed requests of etcd's Go client while one of three members is faulty",
+    measure: Measure::FailedWithAllEndpoints,
+};
+
+/// The rows of [`FAULTS_CHART`] and their labels. The last is a fault where Mainstay does not help.
+pub(super) const CHARTED_FAULTS: [(&str, &str); 6] = [
+    ("hung-leader", "Leader's disk hangs"),
+    ("hung-follower", "Follower's disk hangs"),
+    ("full-leader", "Leader's disk is full"),
+    ("isolated-leader", "Leader is cut off from peers"),
+    ("cut-leader-follower", "Follower is cut off from leader"),
+    ("paused-follower", "Follower's process freezes"),
+];
+
 const REQUESTS_SIZE: &str = "--rounds 3 --seconds 10 --warm-up 0.5 --keys 10000";
 const SMOKE_SIZE: &str = "--rounds 1 --seconds 0.3 --warm-up 0.1 --keys 1000";
 
@@ -154,7 +174,7 @@ pub(super) const SECTIONS: [Section; 9] = [
         }],
     },
     Section {
-        name: "faults",
+        name: FAULTS_SECTION,
         scenario: "faults",
         size: "--seconds 14",
         smoke_size: "--seconds 2 --only hung-follower,paused-leader",

@@ -1,4 +1,5 @@
-//! Runs the commands in the README, the tutorial and the guides, and checks their output.
+//! Runs the commands in the tutorial and the guides, and checks their output. Those that install
+//! Mainstay and replace etcd need root, so `.ci/packages` runs them.
 
 use std::fmt::Write as _;
 
@@ -79,18 +80,6 @@ fn run_page_commands(setup: &str, page: &str) {
     let output =
         bash.env("PATH", search_path).current_dir(directory.path()).output().expect("bash runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
-/// Covers only the "Try it" section. The sections on installing Mainstay and replacing etcd need
-/// root, so `.ci/packages` runs them.
-#[test]
-#[ignore = "needs namespaces and iproute2"]
-fn readme_commands_print_documented_output() {
-    let mut sections = include_str!("../../../../../README.md").split("\n## ");
-    run_page_commands(
-        "",
-        sections.find(|section| section.starts_with("Try it")).expect("the section exists"),
-    );
 }
 
 #[test]

@@ -6,10 +6,10 @@ use std::process::Command;
 use mainstay_testing::{TestDirectory, require_tool};
 
 #[test]
-fn readme_shows_single_member_example() {
+fn embedding_guide_shows_single_member_example() {
     let example = include_str!("../../../../../examples/single_member.rs");
     let (_module_comment, code) = example.split_once("\n\n").unwrap();
-    assert!(include_str!("../../../../../README.md").contains(code));
+    assert!(include_str!("../../../../../docs/embedding.md").contains(code));
 }
 
 #[test]
