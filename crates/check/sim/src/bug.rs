@@ -129,7 +129,7 @@ bugs! {
         "a received database is installed before the log records the snapshot";
 
     /// The file must contain every page that its meta page refers to
-    /// (docs/design/online-defragmentation.md).
+    /// (docs/design/disk.md).
     TruncateBeforeCommit = "cut-before-meta",
         "the database is truncated before its new size is committed";
 
@@ -166,11 +166,11 @@ bugs! {
     ProposedTwice = "proposed-twice",
         "a proposal waiting for a leader is proposed twice";
 
-    /// Its sender proposes it again in the later term (docs/design/faulty-members.md).
+    /// Its sender proposes it again in the later term (docs/design/writes.md).
     TermUnchecked = "term-unchecked",
         "a former leader passes on a proposal that is bound to its term";
 
-    /// The client repeats such a write on another member (docs/design/faulty-members.md).
+    /// The client repeats such a write on another member (docs/design/elections.md).
     TurnedAwayButProposed = "turned-away-but-proposed",
         "an unavailable member proposes a write that it turns away";
 
@@ -178,35 +178,35 @@ bugs! {
     RespondBeforeSync = "answer-before-sync",
         "a write is acknowledged before the log is synced";
 
-    /// Every queued proposal must reach Raft (docs/design/consensus-threading.md).
+    /// Every queued proposal must reach Raft (docs/design/writes.md).
     QueuedProposalLost = "queued-proposal-lost",
         "a deposed leader drops its next proposal";
 
-    /// A queued proposal must be passed to Raft only once (docs/design/consensus-threading.md).
+    /// A queued proposal must be passed to Raft only once (docs/design/writes.md).
     QueuedProposalDuplicated = "queued-proposal-duplicated",
         "a deposed leader forwards its next proposal twice";
 
-    /// Any leader must disarm the alarm once the disks have space again (docs/design/full-disk.md).
+    /// Any leader must disarm the alarm once the disks have space again (docs/design/disk.md).
     DiskAlarmStays = "disk-alarm-stays",
         "only a leader whose own disk was full disarms the full-disk alarm";
 
-    /// A snapshot supersedes the configuration changes that it covers (docs/design/departures.md).
+    /// A snapshot supersedes the configuration changes that it covers (docs/design/writes.md).
     ChangeOverSnapshot = "change-over-snapshot",
         "an old configuration change is applied over a newer snapshot";
 
-    /// Only a single voter without learners may skip ReadIndex (docs/design/departures.md).
+    /// Only a single voter without learners may skip ReadIndex (docs/design/reads.md).
     ReadIgnoresLearner = "read-beside-learner",
         "a single voter reads locally although its learner may be ahead";
 
-    /// A restart must not undo an applied configuration change (docs/design/departures.md).
+    /// A restart must not undo an applied configuration change (docs/design/writes.md).
     ChangeCommitUnsynced = "change-commit-unsynced",
         "a configuration change takes effect before its commit is on disk";
 
-    /// A slow applier must not make a renewed lease expire (docs/design/departures.md).
+    /// A slow applier must not make a renewed lease expire (docs/design/leases.md).
     RenewAfterApplied = "renew-after-applied",
         "a lease counts down while its renewal waits for the applier";
 
-    /// A slow applier must not delay an authorized lease renewal (docs/design/departures.md).
+    /// A slow applier must not delay an authorized lease renewal (docs/design/leases.md).
     CheckRenewalAfterApplied = "check-renewal-after-applied",
         "a lease counts down while its renewal's permission check waits for the applier";
 
@@ -215,30 +215,30 @@ bugs! {
         "a lagging leader reports a newly granted lease as missing";
 
     /// A renewal must also clear a lease checkpoint that is not applied yet
-    /// (docs/design/lease-checkpoints.md).
+    /// (docs/design/leases.md).
     LateCheckpoint = "late-checkpoint",
         "the next leader uses a lease checkpoint that predates a renewal";
 
     /// The rows that wait for a database commit must stay within their limit
-    /// (docs/design/back-pressure.md).
+    /// (docs/design/memory.md).
     OverlayUnbounded = "overlay-unbounded",
         "the applier never waits for the committer";
 
     /// The entries that wait for the applier must stay within their limit
-    /// (docs/design/back-pressure.md).
+    /// (docs/design/memory.md).
     BacklogUnbounded = "backlog-unbounded",
         "a follower accepts unlimited unapplied entries";
 
-    /// Leases must expire under overload too (docs/design/back-pressure.md).
+    /// Leases must expire under overload too (docs/design/memory.md).
     ExpiryStarved = "expiry-starved",
         "a leader drops lease revocations and checkpoints while writes wait";
 
-    /// Maintenance must never wait for client writes (docs/design/back-pressure.md).
+    /// Maintenance must never wait for client writes (docs/design/memory.md).
     MaintenanceQueued = "maintenance-queued",
         "compactions and alarms wait in the queue for writes";
 
     /// Repeated commands must be merged to bound the applier's queue
-    /// (docs/design/back-pressure.md).
+    /// (docs/design/memory.md).
     ApplyQueueFlooded = "apply-queue-flooded",
         "requests to publish the view accumulate at a stalled applier";
 
@@ -247,30 +247,30 @@ bugs! {
         "each progress request replaces the one still waiting";
 
     /// A checkpoint of the key index must match the rows in the database
-    /// (docs/design/index-checkpoint.md).
+    /// (docs/design/reads.md).
     IndexDuringCompaction = "index-during-compaction",
         "the key index is checkpointed during a compaction";
 
-    /// All chunks of a range response must come from one revision (docs/design/departures.md).
+    /// All chunks of a range response must come from one revision (docs/design/reads.md).
     ListMixesRevisions = "pieces-of-two-revisions",
         "a list overtaken by a compaction continues at the newest revision";
 
     /// A renewal must extend its lease as soon as it reaches the leader
-    /// (docs/design/departures.md).
+    /// (docs/design/leases.md).
     RenewAfterQuorum = "renew-after-quorum",
         "a lease counts down while its renewal waits for a quorum";
 
-    /// Leases must not count down until clients are able to renew them (docs/design/departures.md).
+    /// Leases must not count down until clients are able to renew them (docs/design/leases.md).
     CountdownDuringStart = "countdown-during-start",
         "leases count down before the leader accepts clients";
 
     /// A proposal that has no leader yet must be dropped when its caller gives up
-    /// (docs/design/departures.md).
+    /// (docs/design/writes.md).
     AbandonedWithoutLeader = "abandoned-without-leader",
         "a proposal waiting for a leader outlives its caller";
 
     /// A follower must not answer heartbeats while it has an unsaved snapshot
-    /// (docs/design/snapshots.md).
+    /// (docs/design/repair.md).
     SnapshotsRepeated = "snapshots-repeated",
         "a follower whose log hangs is sent snapshots repeatedly";
 
@@ -284,12 +284,12 @@ bugs! {
         "a candidate campaigns again before slow voters respond";
 
     /// A new permission must not give access to a view from before the grant
-    /// (docs/design/departures.md).
+    /// (docs/design/writes.md).
     UsersBeforeView = "users-before-view",
         "a user change is published before the preceding entries";
 
     /// A change that would leave the cluster without voters must be rejected
-    /// (docs/design/departures.md).
+    /// (docs/design/writes.md).
     LastVoterRemoved = "last-voter-removed",
         "the removal of the last voter reaches Raft";
 
@@ -299,11 +299,11 @@ bugs! {
         "startup trusts outdated member rows left by etcd 3.5";
 
     /// Startup must correct a `confState` row that lists the old cluster's members
-    /// (docs/design/restore.md).
+    /// (docs/design/backup-and-restore.md).
     ConfStateOutdated = "conf-state-outdated",
         "startup keeps the confState row from before a restore";
 
-    /// The committer must be woken whenever rows wait for a commit (docs/design/back-pressure.md).
+    /// The committer must be woken whenever rows wait for a commit (docs/design/memory.md).
     CorrectionsUncommitted = "corrections-uncommitted",
         "the committer is not told about rows corrected at startup";
 
@@ -311,12 +311,12 @@ bugs! {
     SplitVotesRepeated = "split-votes-repeated",
         "candidates with slow disks retry almost simultaneously";
 
-    /// The commit index must be synced soon after writes stop (docs/design/departures.md).
+    /// The commit index must be synced soon after writes stop (docs/design/writes.md).
     LastCommitUnsynced = "last-commit-unsynced",
         "the last write's commit index reaches disk only with the database or the next write";
 
     /// A slow follower must receive the same entries as the other members
-    /// (docs/design/departures.md).
+    /// (docs/design/writes.md).
     LogReadWithoutData = "log-read-without-data",
         "entries read from log files for a follower lose their data";
 

@@ -146,7 +146,7 @@ impl World {
 
     /// Returns whether a leader committed its own removal and stopped before the only other voter
     /// learned of the commit. As in etcd, that voter waits for a vote forever and needs
-    /// `--force-new-cluster` (docs/design/departures.md), so the run ends.
+    /// `--force-new-cluster` (docs/design/writes.md), so the run ends.
     pub(crate) fn has_last_voter_missed_removal(&self) -> bool {
         let Some(LeaderRemoval { index, leader, remaining_voter }) =
             self.ctx.checkers.members.find_leader_removal()

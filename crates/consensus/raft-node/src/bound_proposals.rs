@@ -3,7 +3,7 @@
 //! A *bound* proposal enters the log in one given term or never: the leader has appended it itself,
 //! or a follower has sent it with that term (raft.md 9.5). Terms never decrease along the log. So
 //! once an entry of a later term is committed, a bound proposal that was not among the committed
-//! entries before it is lost for good. `docs/design/faulty-members.md` has an example.
+//! entries before it is lost for good. `docs/design/writes.md` has an example.
 //!
 //! A leader announces that it checks the terms of proposals by setting `reject` in its heartbeats
 //! and vote requests, where upstream neither sets nor reads that field.

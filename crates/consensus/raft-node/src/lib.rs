@@ -10,7 +10,7 @@
 //! the runtime's thread that applies them.
 //!
 //! *Maintenance* is the work that keeps a cluster healthy, such as compactions and membership
-//! changes. It never waits for client writes; see `docs/design/back-pressure.md`.
+//! changes. It never waits for client writes; see `docs/design/memory.md`.
 //!
 //! ```
 //! use mainstay_raft::{ConfState, HardState, InitialRaftLog};

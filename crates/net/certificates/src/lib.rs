@@ -11,7 +11,7 @@
 //! - [`certified_key`] pairs the local certificate with its private key.
 //!
 //! A chain that Go rejects is never accepted. This crate also rejects a few rare inputs that Go
-//! accepts: legacy keys (docs/design/certificates.md), extra fields in an ASN.1 structure, quoted
+//! accepts: legacy keys (docs/design/security.md), extra fields in an ASN.1 structure, quoted
 //! email addresses that are subject to name constraints, and percent-encoded URI hosts.
 //! `mainstay-interop` compares the two verifiers on random chains.
 

@@ -1,4 +1,4 @@
-//! Name resolution and outgoing TCP connections that behave like Go's (docs/design/go-runtime.md).
+//! Name resolution and outgoing TCP connections, as in Go (docs/design/mixed-clusters.md).
 //!
 //! All binaries connect through this crate. It knows nothing about TLS or the protocols that run
 //! over a connection.

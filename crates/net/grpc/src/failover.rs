@@ -1,4 +1,4 @@
-//! How an unavailable member sends a client to another one (docs/design/faulty-members.md).
+//! How an unavailable member sends a client to another one (docs/design/elections.md).
 
 use crate::status::{Code, Status};
 

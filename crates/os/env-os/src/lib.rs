@@ -40,7 +40,7 @@ pub use rng::OsRng;
 pub use signals::StopSignals;
 pub use yield_to_io::wake_after_io;
 
-/// Sets up the process the way Go's runtime does (docs/design/go-runtime.md). Every binary must
+/// Sets up the process the way Go's runtime does (docs/design/mixed-clusters.md). Every binary must
 /// call this first, before starting any thread.
 pub fn prepare_process() {
     descriptors::raise_descriptor_limit();

@@ -4,7 +4,7 @@
 //! `primitives`, which this crate's tests replace with loom's. The tests therefore explore the
 //! schedules and memory orderings of the code that is shipped.
 //!
-//! Start with [`queue`]. docs/design/consensus-threading.md lists all protocols between threads.
+//! Start with [`queue`]. docs/design/writes.md lists all protocols between threads.
 
 mod combining_lock;
 mod mailbox;

@@ -1,4 +1,4 @@
-//! Limits a member's pending proposals and linearizable reads (docs/design/back-pressure.md).
+//! Limits a member's pending proposals and linearizable reads (docs/design/memory.md).
 //!
 //! Requests beyond a limit wait in line. As a result, a follower forwards no more than its
 //! leader can buffer, and a client that gives up while waiting leaves nothing in any queue.

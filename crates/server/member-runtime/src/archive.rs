@@ -1,4 +1,4 @@
-//! The link between a member and its archive (docs/design/archive.md).
+//! The link between a member and its archive (docs/design/backup-and-restore.md).
 //!
 //! The archiver reads entries from the WAL on disk, so no member thread ever waits for it. The
 //! applier only publishes checkpoints, and the log thread only retains additional segments.

@@ -61,7 +61,7 @@ pub struct MemberEnvironment {
     pub seed: u64,
 }
 
-/// Name of a [`Part`]. ARCHITECTURE.md describes the thread of each.
+/// Name of a [`Part`]. docs/reference/threads.md describes the thread of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant is named after its thread")]
 pub enum PartName {

@@ -5,7 +5,7 @@
 //! [`MemberHandle`], and messages to peers leave through a [`Transport`].
 //!
 //! The member consists of *parts*: state machines that work in bounded *turns*, each on its own
-//! thread (ARCHITECTURE.md lists them). No thread ever blocks on another thread's full queue. The
+//! thread (docs/reference/threads.md). No thread ever blocks on another thread's full queue. The
 //! simulator runs the same parts without threads; see [`simulation`].
 //!
 //! Other terms that this crate uses (docs/glossary.md has more):

@@ -1,4 +1,4 @@
-//! Warns before the replicated state outgrows the memory limit (docs/design/back-pressure.md).
+//! Warns before the replicated state outgrows the memory limit (docs/design/memory.md).
 //!
 //! The sizes are estimates, and not every limit gets the process killed, so nothing is refused. If
 //! the member is killed, its last warning tells the administrator how to recover.

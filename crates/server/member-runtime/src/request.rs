@@ -14,7 +14,7 @@ pub struct MemberIdentity {
     pub member: MemberId,
 }
 
-/// Whether a member's disk is full, and how that affects the cluster (docs/design/full-disk.md).
+/// Whether a member's disk is full, and how that affects the cluster (docs/design/disk.md).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskState {
     /// The disk is not full.
@@ -122,7 +122,7 @@ pub enum RequestField {
 }
 
 /// Returns whether an encoded request is maintenance, which never waits for client writes
-/// (docs/design/back-pressure.md). The content decides, because a forwarded proposal has no label.
+/// (docs/design/memory.md). The content decides, because a forwarded proposal has no label.
 pub(crate) fn is_maintenance(request: &[u8]) -> bool {
     const FIELDS: [u32; 6] = [
         RequestField::Compaction as u32,

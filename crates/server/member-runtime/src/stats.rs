@@ -56,7 +56,7 @@ impl Default for ApplyStats {
 /// Threads that have pending work but have made no progress for several seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StuckThreads {
-    /// The thread names, as listed in ARCHITECTURE.md.
+    /// The thread names, as listed in docs/reference/threads.md.
     pub names: Vec<String>,
     /// Whether any thread has been stuck for a minute, which makes liveness probes fail.
     pub fails_liveness: bool,

@@ -1,4 +1,4 @@
-//! Checkpoints of the key index (docs/design/index-checkpoint.md).
+//! Checkpoints of the key index (docs/design/reads.md).
 //!
 //! At startup a member loads the checkpoint and scans only the database rows written after it.
 //! A checkpoint is valid only within its *lineage*, an unbroken series of commits by Mainstay to

@@ -18,7 +18,7 @@
 //!
 //! Start reading at [`Archiver`], which writes the log objects. [`ArchiveKeeper`] uploads base
 //! snapshots, merges log objects and enforces the retention period. [`ArchiveReplay`] applies
-//! archived entries to a snapshot. See `docs/design/archive.md` for the rationale and
+//! archived entries to a snapshot. See `docs/design/backup-and-restore.md` for the rationale and
 //! `docs/formats/archive.md` for the format.
 
 mod archive;

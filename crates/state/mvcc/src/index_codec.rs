@@ -1,4 +1,4 @@
-//! Serialization of the key index for the index checkpoint (docs/design/index-checkpoint.md).
+//! Serialization of the key index for the index checkpoint (docs/design/reads.md).
 //!
 //! There is one record for each change, ordered by key and then by revision. Numbers are varints.
 //! A change to this format needs a new magic in the header of the checkpoint.

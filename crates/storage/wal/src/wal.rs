@@ -442,7 +442,7 @@ impl Wal {
 
         let file = self.disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
         // The file is synced with its first records. A sync directly after the allocation can
-        // damage btrfs (docs/design/sharing-the-disk.md).
+        // damage btrfs (docs/design/disk.md).
         let result = lock_file(&*file, &path).and_then(|()| {
             file.allocate(self.options.segment_bytes).context("reserve space for", &path)
         });

@@ -32,7 +32,7 @@ fn decode_hex(text: &Value) -> Vec<u8> {
     hex::decode(text.as_str().expect("a JSON string")).expect("hexadecimal")
 }
 
-/// Returns whether Go accepts this kind of key and aws-lc does not (docs/design/certificates.md).
+/// Returns whether Go accepts this kind of key and aws-lc does not (docs/design/security.md).
 /// The number of RSA primes only matters to the side that holds the private key.
 fn is_legacy_key(kind: &Value, has_private_key: bool) -> bool {
     ["P-224", "RSA-1024", "RSA-1025", "three primes"].iter().any(|legacy_kind| kind == legacy_kind)

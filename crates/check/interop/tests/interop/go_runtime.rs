@@ -1,5 +1,5 @@
 //! Tests behavior that upstream gets from Go's runtime and `net` package, and that Mainstay has to
-//! implement itself (docs/design/go-runtime.md).
+//! implement itself (docs/design/mixed-clusters.md).
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};

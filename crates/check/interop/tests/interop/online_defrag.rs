@@ -17,7 +17,7 @@ const KEY_COUNT: usize = 10_000;
 const VALUE_BYTES: usize = 4_000;
 /// Number of kills while the file shrinks.
 const KILL_COUNT: usize = 3;
-/// Free space that does not trigger a defragmentation pass (docs/design/online-defragmentation.md).
+/// Free space that does not trigger a defragmentation pass (docs/design/disk.md).
 const TOLERATED_FREE_BYTES: u64 = 16 << 20;
 
 async fn connect(endpoint: &str) -> anyhow::Result<Client> {

@@ -1,4 +1,4 @@
-//! Checks that overload never holds up maintenance (docs/design/back-pressure.md).
+//! Checks that overload never holds up maintenance (docs/design/memory.md).
 //!
 //! As long as the leader stays the same, a member must append or forward each such proposal within
 //! a few of its own ticks, however many writes are waiting.

@@ -1,7 +1,7 @@
 //! Holds the published view, except while a snapshot is installed.
 //!
 //! Two key indexes may not fit into memory, so the applier *withdraws* the view before it loads a
-//! snapshot (docs/design/snapshots.md). Readers then wait or get an error, but never see an empty
+//! snapshot (docs/design/repair.md). Readers then wait or get an error, but never see an empty
 //! key space.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reacts to full disks (docs/design/full-disk.md).
+//! Reacts to full disks (docs/design/disk.md).
 //!
 //! While the voters that have free space do not form a quorum, the leader raises a cluster-wide
 //! alarm, which saves the remaining space for deletions. A member whose disk is full exits if it

@@ -1,5 +1,5 @@
 //! Writes checkpoints of the key index, so that startup need not read the whole database
-//! (docs/design/index-checkpoint.md).
+//! (docs/design/reads.md).
 //!
 //! No request waits for this thread. If it stalls or fails, the next startup is merely slower.
 

@@ -138,7 +138,7 @@ impl DiskReserve {
         // Only an allocation proves that there is space, because the statistics ignore quotas and
         // the blocks reserved for root.
         let allocation_bytes = if self.is_used_up() { needed_bytes } else { target_size };
-        // A sync directly after the allocation can damage btrfs (docs/design/sharing-the-disk.md).
+        // A sync directly after the allocation can damage btrfs (docs/design/disk.md).
         // If a power failure undoes the allocation, the next startup repeats it.
         let result = file.allocate(allocation_bytes).and_then(|()| file.set_len(target_size));
         match &result {

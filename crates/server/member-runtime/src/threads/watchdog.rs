@@ -1,4 +1,4 @@
-//! Detects threads that have work but make no progress (docs/design/stuck-threads.md).
+//! Detects threads that have work but make no progress (docs/design/elections.md).
 //!
 //! The watchdog reads only atomics, so a lock held by a stuck thread cannot block it. Logging
 //! takes such a lock, so a separate thread logs the reports. Time is measured in samples, so

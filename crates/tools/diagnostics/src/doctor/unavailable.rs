@@ -1,4 +1,4 @@
-//! The rule for a member that runs, but cannot serve (docs/design/faulty-members.md).
+//! The rule for a member that runs, but cannot serve (docs/design/elections.md).
 
 use super::Severity::Warning;
 use super::rules::report_finding;

@@ -1,5 +1,5 @@
 //! Behavior that upstream gets from Go's runtime and standard library, and that Mainstay must
-//! implement itself (docs/design/go-runtime.md).
+//! implement itself (docs/design/mixed-clusters.md).
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

@@ -29,7 +29,7 @@ fn data_files_of_every_release_can_be_opened() {
     let releases = list_files(&releases_dir());
     assert!(
         releases.contains(&releases_dir().join(format!("{VERSION}.tar.gz"))),
-        "release {VERSION} has no files yet: see \"A release\" in CONTRIBUTING.md"
+        "release {VERSION} has no files yet: see docs/development/releasing.md"
     );
 
     for release in &releases {

@@ -3,7 +3,7 @@
 //! After each cut, the member must start with every acknowledged write, and accept more.
 //! `MAINSTAY_POWER_CUTS` sets the number of cuts per test.
 //!
-//! If btrfs turns read-only, run `btrfs check` on the image. docs/design/sharing-the-disk.md
+//! If btrfs turns read-only, run `btrfs check` on the image. docs/design/disk.md
 //! describes a known kernel bug.
 
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Decides when a background pass of online defragmentation begins.
 //!
 //! A *pass* moves pages from the end of the database file into free space, and then truncates the
-//! file. The rules are in docs/design/online-defragmentation.md. The caller supplies the time.
+//! file. The rules are in docs/design/disk.md. The caller supplies the time.
 
 use std::time::Duration;
 

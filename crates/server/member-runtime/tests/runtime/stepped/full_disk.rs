@@ -1,4 +1,4 @@
-//! Tests in which another process fills the members' disks (docs/design/full-disk.md).
+//! Tests in which another process fills the members' disks (docs/design/disk.md).
 
 use std::time::Duration;
 
