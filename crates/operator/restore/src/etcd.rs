@@ -185,14 +185,12 @@ impl EtcdClientPool {
         .await
     }
 
-    /// Passes a snapshot to `write` in chunks. It has all writes that were acknowledged before.
+    /// Passes a snapshot of the member's local data to `write` in chunks. This needs no quorum.
     pub async fn stream_snapshot(
         &self,
         endpoint: &str,
         mut write: impl FnMut(&[u8]) -> std::io::Result<()>,
     ) -> anyhow::Result<()> {
-        // This linearizable read waits until the member has caught up.
-        self.members(endpoint).await?;
         let mut maintenance = self.client(endpoint).await?.maintenance();
         let response = maintenance.snapshot(pb::SnapshotRequest {}).await;
         let mut stream = response.map_err(EtcdRequestError::Refused)?.into_inner();

@@ -50,7 +50,7 @@ impl DataFacts {
             unix_secs: Timestamp::try_from(std::fs::metadata(path)?.modified()?)?.as_second(),
             time_source: "file".to_owned(),
             revision: status.revision,
-            key_count: status.total_keys,
+            key_count: status.total_keys - u64::from(status.has_empty_key),
             cluster_id: None,
             members: MemberFacts::read_file(path)?,
         })

@@ -37,7 +37,7 @@ pub use facts::{DataFacts, MemberFacts, format_facts};
 pub use local::{LocalDeployment, LocalRestore, PreparedRestore};
 pub use member_dir::{MemberDir, SetAsideMember, check_space};
 pub use peers::{check_members_stopped, is_responding};
-pub use record::{RestoreRecord, UndoArgs};
+pub use record::{RestoreRecord, UndoArgs, describe_needless_undo};
 pub use risk::{ConsentArgs, Risk};
 pub use settings::{MemberInvocation, MemberSettings};
 pub use stage::{StageOptions, StagedMember, stage_member};

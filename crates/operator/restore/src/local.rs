@@ -17,13 +17,13 @@ use crate::process::{block_on, retry};
 use crate::terminal::{ask, print_line};
 use crate::{
     Backup, ConsentArgs, DataFacts, MemberDir, MemberFacts, MemberSettings, RestoreRecord,
-    StageOptions, StagedMember, check_members_stopped, crash, format_facts, is_responding,
-    stage_member,
+    StageOptions, StagedMember, check_members_stopped, crash, describe_needless_undo, format_facts,
+    is_responding, stage_member,
 };
 
 /// How a deployment stops and starts its member. Each method can be repeated.
 pub trait LocalDeployment {
-    /// Saves the settings that the restore of `record` changes, so that an undo can put them back.
+    /// Saves the settings of the old cluster in `record`, so that an undo can put them back.
     fn save_settings(&mut self, _record: &RestoreRecord) -> Result<()> {
         Ok(())
     }
@@ -65,6 +65,7 @@ pub struct PreparedRestore {
     /// The backup.
     pub backup: Backup,
     staged: StagedMember,
+    current_facts: Option<DataFacts>,
     guard: StagingGuard,
 }
 
@@ -115,7 +116,7 @@ impl LocalRestore<'_> {
         backup.warnings.extend(staged.warnings.iter().cloned());
         print_line(backup.compare(current_facts.as_ref()));
         backup.check_cluster(current_facts.as_ref(), accepted)?;
-        Ok(PreparedRestore { backup, staged, guard })
+        Ok(PreparedRestore { backup, staged, current_facts, guard })
     }
 
     fn lock(&self) -> Result<StagingGuard> {
@@ -182,7 +183,7 @@ impl LocalRestore<'_> {
             self.record_restore(prepared, deployment).context("nothing was changed")?;
         let undo_advice = match record.old_cluster_id {
             Some(_) => format!("To return to the old data, run: {}", self.undo_command),
-            None => "There was no readable data before.".to_owned(),
+            None => "The member has no readable log, so there is no undo.".to_owned(),
         };
         // The advice also comes first, in case this process is killed.
         print_line(format_args!("Restoring. {undo_advice}"));
@@ -190,10 +191,15 @@ impl LocalRestore<'_> {
         let dir = &prepared.guard.dir;
         let mut replace_member = || {
             self.stop(deployment)?;
+            let mut old_dirs = Vec::new();
             if self.current_dir != *dir {
-                self.current_dir.set_member_aside()?;
+                old_dirs.extend(self.current_dir.set_member_aside()?);
             }
-            dir.install_member(dir.staged().path())?;
+            old_dirs.extend(dir.install_member(dir.staged().path())?);
+            for path in old_dirs {
+                let name = path.display();
+                print_line(format_args!("The replaced data stays in {name} until you delete it."));
+            }
             crash::inject_after("install");
             self.start(deployment, false)?;
             record.is_finished = true;
@@ -201,15 +207,7 @@ impl LocalRestore<'_> {
         };
         replace_member().map_err(|error| {
             anyhow!("{error:#}\nFix the cause, and run this command again. {undo_advice}")
-        })?;
-
-        if record.old_cluster_id.is_some() {
-            let path = self.current_dir.path().display();
-            print_line(format_args!(
-                "The old data stays in {path}/replaced-* until you delete it."
-            ));
-        }
-        Ok(())
+        })
     }
 
     fn record_restore(
@@ -222,12 +220,12 @@ impl LocalRestore<'_> {
 
         let backup_id = prepared.backup.facts.summarize();
         let is_serving = self.check_serving(&self.current_dir).is_ok();
+        let facts = prepared.current_facts.as_ref();
         let mut record = match RestoreRecord::load(&self.record_dir)? {
-            Some(record) if record.is_retried_by(&backup_id, is_serving) => record,
+            Some(record) if record.is_retried_by(&backup_id, is_serving, facts) => record,
             _ => self.create_record(deployment)?,
         };
-        record.new_cluster_id = Some(prepared.staged.cluster_id);
-        record.backup_id = backup_id;
+        record.begin_attempt(&backup_id, &prepared.staged);
         record.save(&self.record_dir)?;
         crash::inject_after("record");
         Ok(record)
@@ -263,14 +261,15 @@ impl LocalRestore<'_> {
             &dir.list_set_aside(),
             &self.consent.accept,
         )?;
-        let is_in_place =
-            self.current_dir.cluster_id() == Some(target_id) && self.current_dir == *dir;
-        if is_in_place && record.as_ref().is_none_or(|record| record.is_finished) {
-            print_line("There is nothing to undo: the member already has the old data.");
-            return Ok(());
+        let old_dir = dir.find_member(target_id)?;
+        let is_in_place = old_dir == *dir && self.current_dir == *dir;
+        let unfinished_record = record.filter(|record| !record.is_finished);
+        if is_in_place && unfinished_record.is_none() {
+            print_line(describe_needless_undo(target_id, &dir.list_set_aside()));
+            return self.check_serving(dir).context("the member does not serve that data");
         }
 
-        let old_facts = DataFacts::read_dir(&dir.find_member(target_id)?)?;
+        let old_facts = DataFacts::read_dir(&old_dir)?;
         if !is_in_place {
             let current_facts = self.read_facts(&self.current_dir);
             print_line(format_facts(&[
@@ -281,7 +280,7 @@ impl LocalRestore<'_> {
             self.confirm("Set the current data aside, and return to the old data?")?;
         }
 
-        let mut record = record.map_or_else(|| self.create_record(deployment), Ok)?;
+        let mut record = unfinished_record.map_or_else(|| self.create_record(deployment), Ok)?;
         record.begin_undo(target_id);
         record.save(&self.record_dir)?;
         let needs_peers = old_facts.members.iter().filter(|member| !member.is_learner).count() > 1;

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use mainstay_env_os::{OsDisk, create_private_directory, sync_directory};
+use mainstay_snapshot_file::read_latest_revision;
 use mainstay_types::{ClusterId, DataDir};
 use mainstay_wal::{SnapshotRecord, WalError, WalMetadata, WalReplay};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -178,10 +179,14 @@ impl MemberDir {
         Ok(())
     }
 
-    /// Gives the staged files to the owner of the old member, or else of this directory.
+    /// Gives the staged files to the owner of the old member. If that is missing or belongs to root,
+    /// as after a manual restore, they go to the owner of this directory.
     pub(crate) fn give_staged_member_to_owner(&self) -> Result<()> {
-        let owner = fs::metadata(self.path.join(MEMBER)).or_else(|_| fs::metadata(&self.path));
-        let owner = self.with_path_context(owner)?;
+        let member_owner = fs::metadata(self.path.join(MEMBER)).ok();
+        let owner = match member_owner.filter(|owner| owner.uid() != 0) {
+            Some(owner) => owner,
+            None => self.with_path_context(fs::metadata(&self.path))?,
+        };
         let mut pending_paths = vec![self.staged().path];
         while let Some(path) = pending_paths.pop() {
             if self.with_path_context(fs::symlink_metadata(&path))?.is_dir() {
@@ -276,15 +281,33 @@ impl MemberDir {
 
     /// Returns the directory with this host's latest member of a cluster, in place or set aside.
     pub fn find_member(&self, cluster_id: u64) -> Result<MemberDir> {
-        if self.cluster_id() == Some(cluster_id) {
-            return Ok(self.clone());
-        }
-        let member =
-            self.list_set_aside().into_iter().rfind(|member| member.cluster_id == cluster_id);
-        let member = member.with_context(|| {
+        let set_aside = self.list_set_aside().into_iter();
+        let mut copies: Vec<MemberDir> =
+            set_aside.map(|member| MemberDir { path: self.path.join(member.dir_name) }).collect();
+        copies.push(self.clone());
+        copies.retain(|copy| copy.cluster_id() == Some(cluster_id));
+        let mut latest = copies.pop().with_context(|| {
             format!("{} has no data of cluster {}", self.path.display(), ClusterId(cluster_id))
         })?;
-        Ok(MemberDir { path: self.path.join(member.dir_name) })
+
+        // An etcd that finds no data creates an empty member with the same IDs as before.
+        for copy in copies {
+            if copy.is_ahead_of(&latest) {
+                latest = copy;
+            }
+        }
+        Ok(latest)
+    }
+
+    /// Returns whether both directories have the same member, and this one has a higher revision.
+    fn is_ahead_of(&self, other: &MemberDir) -> bool {
+        let read = |dir: &MemberDir| {
+            let member_id = dir.read_wal_metadata().ok()?.member;
+            Some((member_id, read_latest_revision(&OsDisk, &dir.db_path()).ok()?))
+        };
+        read(self).zip(read(other)).is_some_and(|((id, revision), (other_id, other_revision))| {
+            id == other_id && revision > other_revision
+        })
     }
 
     /// Puts this host's latest member of a cluster in place, and sets any other one aside.

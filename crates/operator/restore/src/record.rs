@@ -8,7 +8,7 @@ use mainstay_types::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{format_now, none_if_not_found, write_atomically};
-use crate::{Risk, SetAsideMember};
+use crate::{DataFacts, Risk, SetAsideMember, StagedMember};
 
 const RECORD_FILE: &str = "last-restore.json";
 
@@ -37,6 +37,8 @@ pub struct RestoreRecord {
     pub old_cluster_id: Option<u64>,
     /// The cluster that the latest attempt has staged.
     pub new_cluster_id: Option<u64>,
+    /// The revision with which that cluster was staged.
+    pub new_revision: i64,
     /// A text that differs for any other backup.
     pub backup_id: String,
     /// Whether the restore, or the undo that followed it, has succeeded.
@@ -50,6 +52,7 @@ impl RestoreRecord {
             started_at: format_now(),
             old_cluster_id,
             new_cluster_id: None,
+            new_revision: 0,
             backup_id: String::new(),
             is_finished: false,
         }
@@ -70,11 +73,28 @@ impl RestoreRecord {
             .with_context(|| format!("cannot write {}", dir.join(RECORD_FILE).display()))
     }
 
+    /// Turns this into the record of an unfinished attempt to install `staged`.
+    pub fn begin_attempt(&mut self, backup_id: &str, staged: &StagedMember) {
+        self.new_cluster_id = Some(staged.cluster_id);
+        self.new_revision = staged.revision;
+        backup_id.clone_into(&mut self.backup_id);
+        self.is_finished = false;
+    }
+
     /// Returns whether restoring `backup_id` is another attempt at this restore, so that an undo
     /// still returns to the original data. It is not if the administrator has made the cluster serve
-    /// in some other way, and now restores something else.
-    pub fn is_retried_by(&self, backup_id: &str, is_serving: bool) -> bool {
-        !self.is_finished && (!is_serving || self.backup_id == backup_id)
+    /// in some other way, and now restores something else. `current` describes the data in place.
+    pub fn is_retried_by(
+        &self,
+        backup_id: &str,
+        is_serving: bool,
+        current: Option<&DataFacts>,
+    ) -> bool {
+        let has_new_writes = current.is_some_and(|facts| {
+            facts.cluster_id == self.new_cluster_id && facts.revision > self.new_revision
+        });
+        let was_used = is_serving || has_new_writes;
+        !self.is_finished && (!was_used || self.backup_id == backup_id)
     }
 
     /// Returns the cluster that `--undo` returns to. `current_ids` are the clusters of the members
@@ -121,4 +141,16 @@ impl RestoreRecord {
         self.backup_id.clear();
         self.is_finished = false;
     }
+}
+
+/// Returns the message of an undo that finds the cluster `target_id` in place. It lists the other old
+/// data, because the administrator may have meant an earlier restore.
+pub fn describe_needless_undo(target_id: u64, set_aside: &[SetAsideMember]) -> String {
+    let mut others = set_aside.to_vec();
+    others.retain(|member| member.cluster_id != target_id);
+    format!(
+        "There is nothing to undo: cluster {} is still in place, or has already been put back.{}",
+        ClusterId(target_id),
+        SetAsideMember::describe_all(&others)
+    )
 }

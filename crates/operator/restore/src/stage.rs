@@ -26,9 +26,9 @@ use crate::etcd::{EtcdClientPool, HEALTH_PATH, http_get};
 use crate::process::{DATA_TIMEOUT_FACTOR, block_on, retry};
 use crate::{Backup, MemberDir, MemberSettings, Risk};
 
-/// Prefixes of the flags through which a member reaches beyond its data directory. A trial runs
-/// with all other flags.
-const EXTERNAL_FLAG_PREFIXES: [&str; 10] = [
+/// Prefixes of the flags that concern the world outside a member's data directory. A trial runs with
+/// all other flags.
+const EXTERNAL_FLAG_PREFIXES: [&str; 11] = [
     "archive-",
     "audit-",
     "config-file",
@@ -36,6 +36,7 @@ const EXTERNAL_FLAG_PREFIXES: [&str; 10] = [
     "enable-distributed-tracing",
     "enable-log-rotation",
     "force-new-cluster",
+    "host-whitelist",
     "initial-cluster-state",
     "listen-",
     "log",
@@ -61,6 +62,8 @@ pub struct StageOptions<'a> {
 pub struct StagedMember {
     /// The ID of the new cluster.
     pub cluster_id: u64,
+    /// Its first revision.
+    pub revision: i64,
     /// The size of the database.
     pub db_bytes: u64,
     /// What could not be checked.
@@ -73,6 +76,7 @@ impl StagedMember {
         let staged_dir = dir.staged();
         Ok(StagedMember {
             cluster_id: staged_dir.read_wal_metadata()?.cluster.0,
+            revision: read_latest_revision(&OsDisk, &staged_dir.db_path())?,
             db_bytes: fs::metadata(staged_dir.db_path())?.len(),
             warnings: Vec::new(),
         })

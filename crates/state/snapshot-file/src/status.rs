@@ -18,6 +18,8 @@ pub struct SnapshotStatus {
     pub revision: i64,
     /// Number of keys that have not been deleted.
     pub total_keys: u64,
+    /// Whether that includes the empty key of the row that a revision bump adds, which no client sees.
+    pub has_empty_key: bool,
     /// Size of the database in bytes, excluding the trailing checksum.
     pub total_size: u64,
     /// The schema version, which is empty before 3.6.
@@ -64,6 +66,7 @@ pub fn read_status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, Snaps
         hash: counter.hash,
         revision: counter.revision,
         total_keys: counter.live_keys.len() as u64,
+        has_empty_key: counter.live_keys.first().is_some_and(|key| key.is_empty()),
         total_size: reader.size(),
         version: version.map(|text| format_version(&text)).unwrap_or_default(),
     })

@@ -448,6 +448,41 @@ fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
     );
 }
 
+/// Returns the cluster ID in the output of `etcdctl -w fields`, in hexadecimal.
+pub(crate) fn read_cluster_id(fields: &str) -> String {
+    let id = fields.lines().find_map(|line| line.strip_prefix("\"ClusterID\" : "));
+    format!("{:x}", id.expect("the output has a header").parse::<u64>().expect("a number"))
+}
+
+#[test]
+fn undo_brings_back_keys_of_requested_cluster() {
+    let directory = TestDirectory::new("kubeadm-keys");
+    let node = KubeadmNode::new(directory.path());
+    node.put();
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+    let keys_path = node.root.join("etc/kubernetes/encryption/config.yaml");
+    fs::create_dir_all(keys_path.with_file_name("")).unwrap();
+
+    // Each cluster's keys are its ID.
+    let mut cluster_ids = Vec::new();
+    for is_replaced in [true, true, false] {
+        let cluster_id = read_cluster_id(&node.etcdctl(&["get", "key", "-w", "fields"]));
+        fs::write(&keys_path, &cluster_id).unwrap();
+        cluster_ids.push(cluster_id);
+        if is_replaced {
+            node.restore(&snapshot);
+        }
+    }
+
+    for cluster_id in cluster_ids {
+        run_ok(
+            script_command("cluster-restore.sh", &node.root).arg(format!("--undo={cluster_id}")),
+        );
+        assert_eq!(fs::read_to_string(&keys_path).unwrap(), cluster_id);
+    }
+}
+
 /// cron and Red Hat's `sudo` leave `/usr/local/bin` out of `PATH`.
 #[test]
 fn scripts_find_tools_next_to_them() {

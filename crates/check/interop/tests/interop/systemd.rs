@@ -10,7 +10,9 @@ use mainstay_interop::{TestDirectory, free_ports, mainstay_binary, write_executa
 use mainstay_testing::{MemberPorts, until};
 
 use crate::archive::post_json;
-use crate::kubeadm::{assert_rejected, check_undo_after_each_step, run, run_ok, to_string_lossy};
+use crate::kubeadm::{
+    assert_rejected, check_undo_after_each_step, read_cluster_id, run, run_ok, to_string_lossy,
+};
 use crate::long_timeouts;
 
 /// Prints the properties of Debian's unit as systemd 257 does, and starts or stops its process.
@@ -164,12 +166,17 @@ fn restore_with_debian_unit_uses_name_and_data_dir_from_environment_file() {
 fn restore_by_root_keeps_owner_of_data_dir() {
     let directory = TestDirectory::new("systemd-owner");
     let host = SystemdHost::with_backup(directory.path());
-    chown(host.root.join("data/member"), Some(4242), Some(4243)).expect("the test runs as root");
 
-    run_ok(&mut host.restore_command());
-    assert_eq!(host.etcdctl(&["get", "key"]), "key\nsaved\n");
-    let metadata = fs::metadata(host.root.join("data/member/snap/db")).expect("the file exists");
-    assert_eq!((metadata.uid(), metadata.gid()), (4242, 4243));
+    // A manual restore leaves `member` to root, in a directory of etcd's user.
+    for (dir_owner, member_owner) in [(0, 4242), (4242, 0)] {
+        for (path, owner) in [("data", dir_owner), ("data/member", member_owner)] {
+            chown(host.root.join(path), Some(owner), Some(owner)).expect("the test runs as root");
+        }
+        run_ok(&mut host.restore_command());
+        assert_eq!(host.etcdctl(&["get", "key"]), "key\nsaved\n");
+        let metadata = fs::metadata(host.root.join("data/member/snap/db")).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (4242, 4242));
+    }
 }
 
 #[test]
@@ -234,6 +241,61 @@ fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
 }
 
 #[test]
+fn undo_returns_to_cluster_that_served_after_its_restore_had_failed() {
+    let directory = TestDirectory::new("systemd-unfinished");
+    let host = SystemdHost::with_backup(directory.path());
+    host.write_file("before-start", "exit 1");
+    assert!(!run(&mut host.restore_command()).status.success());
+    host.write_file("before-start", "");
+
+    run_ok(host.command("systemctl").args(["start", "etcd"]));
+    host.etcdctl(&["put", "key", "second backup"]);
+    host.etcdctl(&["snapshot", "save", "backup.db"]);
+    host.etcdctl(&["put", "key", "newest"]);
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+
+    run_ok(&mut host.restore_command());
+    run_ok(&mut host.undo_command());
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nnewest\n");
+}
+
+#[test]
+fn needless_undo_lists_other_data_and_checks_member() {
+    let directory = TestDirectory::new("systemd-needless");
+    let host = SystemdHost::with_backup(directory.path());
+    run_ok(&mut host.restore_command());
+    run_ok(&mut host.undo_command());
+
+    let stdout = run_ok(&mut host.undo_command());
+    assert!(stdout.contains("nothing to undo") && stdout.contains("--undo="), "{stdout}");
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    let stderr = to_string_lossy(&run(&mut host.undo_command()).stderr);
+    assert!(stderr.contains("does not serve"), "{stderr}");
+}
+
+#[test]
+fn undo_replaces_empty_member_with_same_ids() {
+    let directory = TestDirectory::new("systemd-same-ids");
+    let host = SystemdHost::with_backup(directory.path());
+    let cluster_id = read_cluster_id(&host.etcdctl(&["get", "key", "-w", "fields"]));
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    run_ok(host.command("mainstay-operator").args(["set-data-aside", "data"]));
+    run_ok(host.command("systemctl").args(["start", "etcd"]));
+
+    let undo_flag = format!("--undo={cluster_id}");
+    run_ok(host.command("mainstay-operator").args(["systemd-restore", &undo_flag]));
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
+}
+
+#[test]
+fn restore_works_with_host_whitelist() {
+    let directory = TestDirectory::new("systemd-whitelist");
+    let host = SystemdHost::with_backup(directory.path());
+    host.write_file("etcd.properties", "Environment=DAEMON_ARGS=--host-whitelist=127.0.0.1\n");
+    run_ok(&mut host.restore_command());
+}
+
+#[test]
 fn restore_shows_facts_and_applies_alarm_policy() {
     let directory = TestDirectory::new("systemd-alarms");
     let host = SystemdHost::with_backup(directory.path());
@@ -258,7 +320,9 @@ fn restore_shows_facts_and_applies_alarm_policy() {
 
     save_during_alarm("CORRUPT");
     assert_rejected(host.restore_command().arg("--yes"), "pass --accept corrupt-alarm");
-    run_ok(host.restore_command().args(["--accept", "corrupt-alarm"]));
+    let stdout = run_ok(host.restore_command().args(["--accept", "corrupt-alarm"]));
+    let key_row = stdout.lines().find(|line| line.contains("Keys")).unwrap();
+    assert_eq!(Vec::from_iter(key_row.split_whitespace()), ["Keys", "1", "2"], "{stdout}");
     host.etcdctl(&["put", "key", "writable"]);
 }
 

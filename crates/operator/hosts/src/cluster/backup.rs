@@ -42,10 +42,14 @@ pub(super) fn run(args: &SaveBackupArgs) -> Result<()> {
     let binaries = Binaries::find(&args.binaries)?;
     let file_dir = std::path::absolute(&args.file)?.with_file_name("");
 
-    for address in spec.addresses() {
+    // Before a recovery, a survivor's data is worth saving although it may be behind.
+    let attempts = [true, false]
+        .into_iter()
+        .flat_map(|needs_quorum| spec.addresses().map(move |address| (address, needs_quorum)));
+    for (address, needs_quorum) in attempts {
         let mut file =
             NamedTempFile::new_in(&file_dir).with_context(|| format!("cannot write {name}"))?;
-        let result = download(&spec, address, &binaries, args.timeout, &mut file)
+        let result = download(&spec, address, needs_quorum, &binaries, args.timeout, &mut file)
             .and_then(|()| verify(file.path()));
         let backup = match result {
             Ok(backup) => backup,
@@ -60,6 +64,9 @@ pub(super) fn run(args: &SaveBackupArgs) -> Result<()> {
         sync_directory_if_supported(&file_dir)?;
         print_line(format_args!("Saved and verified {name}, from {address}."));
         print_line(format_facts(&[("Backup", Some(&backup.facts))]));
+        if !needs_quorum {
+            print_line("Warning: no member has a quorum, so the latest writes may be missing.");
+        }
         for warning in backup.warnings {
             print_line(format_args!("Warning: in a restore, {warning}."));
         }
@@ -71,6 +78,7 @@ pub(super) fn run(args: &SaveBackupArgs) -> Result<()> {
 fn download(
     spec: &ClusterSpec,
     address: &HostAddress,
+    needs_quorum: bool,
     binaries: &Binaries,
     timeout: Duration,
     file: &mut NamedTempFile,
@@ -84,7 +92,7 @@ fn download(
     );
 
     let _spinner = start_spinner(format!("Downloading a snapshot from {address}"));
-    agent.download(&AgentRequest::DownloadSnapshot(address.clone()), file)
+    agent.download(&AgentRequest::DownloadSnapshot { address: address.clone(), needs_quorum }, file)
 }
 
 /// Runs the checks of a restore.

@@ -46,7 +46,7 @@ pub(super) enum AgentRequest {
     /// Returns the [`ServingMember`] of this host.
     CheckMember(HostAddress),
     /// Sends a snapshot in [`AgentResponse::Chunk`]s.
-    DownloadSnapshot(HostAddress),
+    DownloadSnapshot { address: HostAddress, needs_quorum: bool },
     /// Returns the unit's recent log, without routine messages.
     ReadJournal,
     /// Changes the host or the cluster.

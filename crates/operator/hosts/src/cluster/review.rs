@@ -159,7 +159,25 @@ pub(super) fn review_undo(fleet: &mut Fleet<'_>, cluster_id: u64, accepted: &[Ri
     Risk::NoQuorum.require(accepted, explanation)
 }
 
-pub(super) fn review_reset(fleet: &mut Fleet<'_>) -> Result<()> {
-    print_line(format_facts(&[("Current", fleet.read_current_facts()?.as_ref())]));
-    Ok(())
+/// Prints the current data, and checks that the file lists the whole cluster.
+pub(super) fn review_reset(fleet: &mut Fleet<'_>, accepted: &[Risk]) -> Result<()> {
+    let facts = fleet.read_current_facts()?;
+    print_line(format_facts(&[("Current", facts.as_ref())]));
+
+    let members = facts.iter().flat_map(|facts| &facts.members);
+    let is_listed = |url: &String| fleet.desired.hosts.keys().any(|host| host.peer_url() == *url);
+    let unlisted_urls: Vec<String> = members
+        .flat_map(|member| &member.peer_urls)
+        .filter(|url| !is_listed(url))
+        .map(|url| url.escape_debug().to_string())
+        .collect();
+    if unlisted_urls.is_empty() {
+        return Ok(());
+    }
+    let explanation = format!(
+        "the cluster has members that {CLUSTER_FILE} does not list, and that would not be stopped: \
+         {}. Check that this is the cluster that you mean",
+        unlisted_urls.join(", ")
+    );
+    Risk::RunningMembers.require(accepted, explanation)
 }

@@ -12,7 +12,9 @@ use mainstay_operator_plan::cluster::{
 };
 use mainstay_restore::process::POLL_INTERVAL;
 use mainstay_restore::terminal::{ask, print_line};
-use mainstay_restore::{Backup, ConsentArgs, RestoreRecord, SetAsideMember};
+use mainstay_restore::{
+    Backup, ConsentArgs, RestoreRecord, SetAsideMember, describe_needless_undo,
+};
 
 use super::binaries::{Binaries, BinariesArgs};
 use super::desired::{APPLIED_FILE, DesiredCluster};
@@ -104,8 +106,13 @@ struct ClusterRun<'a> {
 impl ClusterRun<'_> {
     fn converge(&mut self) -> Result<()> {
         let is_resumed = self.resume_restore();
+        let requested_goal = self.goal;
         let mut executed_plans = Vec::new();
         let mut plan = self.plan()?;
+        if let (Goal::Undo(requested_id), Goal::Apply) = (requested_goal, self.goal) {
+            let set_aside = self.executor.fleet.list_set_aside();
+            print_line(describe_needless_undo(self.choose_undo_target(requested_id)?, &set_aside));
+        }
         // The administrator may have forgotten the earlier run, and expect the data to be replaced.
         let was_already_restored =
             is_resumed && plan.iter().all(|step| step.action == HostAction::Configure);
@@ -126,7 +133,7 @@ impl ClusterRun<'_> {
             self.confirm("Continue?")?;
             // The hosts may have changed while the question was open.
             if self.args.consent.yes || self.plan()? == plan {
-                self.execute(&plan)?;
+                self.execute_or_withdraw(&plan)?;
                 executed_plans.push(plan);
             }
             plan = self.plan()?;
@@ -265,7 +272,7 @@ impl ClusterRun<'_> {
                 let cluster_id = self.choose_undo_target(requested_id)?;
                 review::review_undo(&mut self.executor.fleet, cluster_id, accepted)?;
             }
-            Goal::Reset => review::review_reset(&mut self.executor.fleet)?,
+            Goal::Reset => review::review_reset(&mut self.executor.fleet, accepted)?,
             Goal::Restore(_) | Goal::Apply | Goal::Recover => {}
         }
         if let Some(step) = find_step(plan, HostAction::Stage(DataSource::Survivor)) {
@@ -298,6 +305,19 @@ impl ClusterRun<'_> {
         ask(question)
     }
 
+    /// Executes a plan. A restore that fails before it may stop a member leaves the record as it was,
+    /// so that the previous restore can still be undone.
+    fn execute_or_withdraw(&mut self, plan: &[ClusterStep]) -> Result<()> {
+        let previous_record = self.record.clone();
+        let result = self.execute(plan);
+        let is_refused = matches!(self.goal, Goal::Restore(_))
+            && self.record.as_ref().is_some_and(|record| record.is_finished);
+        if is_refused && let Some(record) = previous_record {
+            self.save_record(record)?;
+        }
+        result
+    }
+
     fn execute(&mut self, plan: &[ClusterStep]) -> Result<()> {
         // New certificates are saved before any host gets them.
         self.output.write()?;
@@ -305,7 +325,7 @@ impl ClusterRun<'_> {
         match self.goal {
             Goal::Restore(source) => {
                 self.executor.backup = Some(source);
-                if !self.is_retry(source) {
+                if !self.is_retry(source)? {
                     self.record_current_cluster()?;
                 }
             }
@@ -397,9 +417,8 @@ impl ClusterRun<'_> {
         }
 
         let mut record = self.record.take().context("the restore was not recorded")?;
-        record.is_finished = false;
-        record.new_cluster_id = self.executor.staged.as_ref().map(|staged| staged.cluster_id);
-        record.backup_id.clone_from(&source.id);
+        let staged = self.executor.staged.as_ref().context("the backup was not staged")?;
+        record.begin_attempt(&source.id, staged);
         self.save_record(record)
     }
 
@@ -409,9 +428,13 @@ impl ClusterRun<'_> {
         self.save_record(record)
     }
 
-    fn is_retry(&self, source: &BackupSource) -> bool {
+    fn is_retry(&mut self, source: &BackupSource) -> Result<bool> {
+        let Some(record) = self.record.as_ref().filter(|record| !record.is_finished) else {
+            return Ok(false);
+        };
         let is_serving = self.executor.fleet.compare().witness().is_some();
-        self.record.as_ref().is_some_and(|record| record.is_retried_by(&source.id, is_serving))
+        let facts = self.executor.fleet.read_current_facts()?;
+        Ok(record.is_retried_by(&source.id, is_serving, facts.as_ref()))
     }
 
     /// Makes the current cluster the one that `restore --undo` returns to. Otherwise an undo after an

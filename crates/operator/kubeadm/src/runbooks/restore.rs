@@ -1,7 +1,8 @@
 //! `cluster-restore`: the shared restore, on a host whose member and clients are static pods.
 //!
 //! A pod is stopped by moving its manifest to `manifests-stopped/TIME`. The directory of a
-//! restore's first attempt also has the encryption file, so that an undo can put everything back.
+//! first attempt also has the encryption file, and a record that names the cluster to which these
+//! settings belong, so that an undo can put everything back.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -104,7 +105,8 @@ impl LocalDeployment for StaticPods<'_> {
                 replace_file(&dir.join(self.layout.manifest_file_name(pod)), yaml.as_bytes())?;
             }
         }
-        self.copy_encryption_file(&dir)
+        self.copy_encryption_file(&dir)?;
+        record.save(&dir)
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -72,20 +72,25 @@ pub(super) fn plan_restore<'a>(
     Ok((snapshot, RestorePlan::new(args, settings, pods)?))
 }
 
-/// Plans the return to the manifests that the last restore has saved. Without one, as on a host that
-/// has only joined the restored cluster, the manifests stay.
+/// Plans the return to the manifests and keys that were saved with the old data. Without any, as on a
+/// host that has only joined the restored cluster, the manifests stay.
 pub(super) fn plan_undo<'a>(
     host: &'a RunbookHost,
     args: &'a ClusterRestoreArgs,
 ) -> Result<RestorePlan<'a>> {
     let mut pods = open_host(host, args)?;
     let layout = pods.layout;
+    let saved_dir = find_saved_settings(host, args.undo.undo.flatten())?;
+    let read_saved_file = |name: &str| match &saved_dir {
+        Some(dir) => read_if_exists(&dir.join(name)),
+        None => Ok(None),
+    };
     for pod in KUBERNETES_PODS.into_iter().chain(["etcd"]) {
-        let saved_yaml = read_saved_file(host, &layout.manifest_file_name(pod))?;
+        let saved_yaml = read_saved_file(&layout.manifest_file_name(pod))?;
         let yaml = saved_yaml.or(read_current_manifest(host, layout, pod)?);
         pods.manifests.extend(yaml.map(|yaml| (pod, yaml)));
     }
-    pods.encryption_file = read_saved_file(host, ENCRYPTION_CONFIG_COPY)?.map(String::into_bytes);
+    pods.encryption_file = read_saved_file(ENCRYPTION_CONFIG_COPY)?.map(String::into_bytes);
 
     let etcd_manifest = pods.manifests.get("etcd").context("put etcd's manifest back first")?;
     // OpenShift's own pod computes its flags, but has the same ports and data as the restore pod.
@@ -247,11 +252,18 @@ fn use_resources(pods: &mut StaticPods<'_>, resources: ResourceArchive) -> Resul
     Ok(())
 }
 
-/// Reads a file that the last restore has saved before it changed anything.
-fn read_saved_file(host: &RunbookHost, name: &str) -> Result<Option<String>> {
-    let dir = host.path(STOPPED_MANIFESTS_DIR);
-    let Some(record) = RestoreRecord::load(&dir)? else { return Ok(None) };
-    read_if_exists(&dir.join(record.started_at).join(name))
+/// Returns the directory with the latest settings of the cluster `requested_id`, or else of the one
+/// that the last restore has replaced.
+fn find_saved_settings(host: &RunbookHost, requested_id: Option<u64>) -> Result<Option<PathBuf>> {
+    let stopped_dir = host.path(STOPPED_MANIFESTS_DIR);
+    let last_record = RestoreRecord::load(&stopped_dir)?;
+    let target_id = requested_id.or(last_record.and_then(|record| record.old_cluster_id));
+    for (_, dir) in list_dir(&stopped_dir).into_iter().rev().filter(|(_, path)| path.is_dir()) {
+        if RestoreRecord::load(&dir)?.is_some_and(|record| record.old_cluster_id == target_id) {
+            return Ok(Some(dir));
+        }
+    }
+    Ok(None)
 }
 
 /// Reads the installed manifest of `pod`, or else the one that an unfinished restore has stopped.
@@ -262,11 +274,13 @@ pub(super) fn read_current_manifest(
 ) -> Result<Option<String>> {
     let name = layout.manifest_file_name(pod);
     let installed_yaml = read_if_exists(&host.path(MANIFESTS_DIR).join(&name))?;
-    let record = RestoreRecord::load(&host.path(STOPPED_MANIFESTS_DIR))?;
-    if installed_yaml.is_some() || record.is_none_or(|record| record.is_finished) {
-        return Ok(installed_yaml);
+    let stopped_dir = host.path(STOPPED_MANIFESTS_DIR);
+    match RestoreRecord::load(&stopped_dir)? {
+        Some(record) if installed_yaml.is_none() && !record.is_finished => {
+            read_if_exists(&stopped_dir.join(record.started_at).join(name))
+        }
+        _ => Ok(installed_yaml),
     }
-    read_saved_file(host, &name)
 }
 
 /// Reads kubeadm's manifest for `pod`. With `prefer_revision`, the operator's newest healthy revision
