@@ -44,6 +44,7 @@ restore:
   archive: used
   time: used
   snapshot: used
+  accept: used
 auth:
   enabled: use auth.rbac.create
   rootPassword: use auth.rbac.rootPassword

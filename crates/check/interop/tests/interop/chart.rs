@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 const ALL_FEATURES_VALUES: &str = "replicaCount=5,auth.rbac.create=true,\
     auth.client.secureTransport=true,auth.client.enableAuthentication=true,\
     auth.peer.issuerRef.name=ca,archive.url=s3://b/p,archive.envSecret=s3,archive.keysSecret=keys,\
+    restore.accept={corrupt-alarm},\
     restore.archive=s3://b/old,restore.time=2026-12-22T10:14:59Z,networkPolicy.enabled=true,\
     metrics.enabled=true,metrics.podMonitor.enabled=true,metrics.prometheusRule.enabled=true,\
     autoCompactionMode=revision,autoCompactionRetention=10000000,persistence.storageClass=fast,\
