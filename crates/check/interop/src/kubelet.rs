@@ -294,7 +294,6 @@ impl PodManifest {
         let mut spec_key = "";
         let mut container_key = "";
         let mut path = "";
-        let mut in_block_scalar = false;
 
         for line in yaml.lines() {
             let spec_line = line
@@ -305,23 +304,17 @@ impl PodManifest {
             if let Some(key) = spec_line {
                 spec_key = key;
                 container_key = "";
-                in_block_scalar = false;
             } else if spec_key == "containers:" {
                 if let Some(name) = line.strip_prefix("  - name: ") {
                     pod.containers
                         .push(ContainerSpec { name: name.to_owned(), ..ContainerSpec::default() });
                     container_key = "";
-                    in_block_scalar = false;
                     continue;
                 }
 
                 let Some(container) = pod.containers.last_mut() else { continue };
                 // `Ok` is a list item, `Err` is a key, and `None` is a line at another depth.
                 match container_line.map(|rest| rest.strip_prefix("- ").ok_or(rest)) {
-                    Some(Ok("|")) if container_key == "command:" => {
-                        in_block_scalar = true;
-                        container.command.push(String::new());
-                    }
                     Some(Ok(arg)) if container_key == "command:" => {
                         container.command.push(arg.to_owned())
                     }
@@ -329,15 +322,7 @@ impl PodManifest {
                         path = item.strip_prefix("mountPath: ").unwrap_or_default();
                     }
                     Some(Ok(_)) => {}
-                    Some(Err(key)) => {
-                        container_key = key;
-                        in_block_scalar = false;
-                    }
-                    None if in_block_scalar => {
-                        let arg = container.command.last_mut().expect("`|` added an argument");
-                        arg.push_str(line.strip_prefix("      ").unwrap_or_default());
-                        arg.push('\n');
-                    }
+                    Some(Err(key)) => container_key = key,
                     None => {
                         if let Some(name) = line
                             .strip_prefix("      name: ")
@@ -397,15 +382,6 @@ mod tests {
         assert!(etcd.command.iter().skip(1).all(|arg| arg.starts_with("--")), "{etcd:?}");
         assert_eq!(etcd.mounts[0], ("/var/lib/etcd".to_owned(), "etcd-data".to_owned()));
         assert_eq!(pod.host_paths["etcd-data"], "/var/lib/etcd");
-    }
-
-    #[test]
-    fn pod_manifest_parses_block_scalar_in_restore_manifest() {
-        let pod = PodManifest::parse(include_str!("../../../../deploy/restore-etcd-pod.yaml"));
-        let command = &pod.containers[0].command;
-        assert_eq!(command[..2], ["/bin/sh", "-c"]);
-        assert!(command[2].starts_with("set -eu\n") && command[2].ends_with("peer.key\n"));
-        assert_eq!(pod.containers[0].mounts.len(), 3);
     }
 
     #[test]
