@@ -18,6 +18,9 @@ const LEASE_ID: i64 = 7;
 /// How long a call may take before it counts as hanging. The request timeout is 7 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The calls that a member answers without writing anything.
+const LOCAL_CALLS: [&str; 4] = ["renew", "serializable range", "status", "time to live"];
+
 /// The code of each call, or `None` if the call hangs.
 type CallCodes = BTreeMap<&'static str, Option<Code>>;
 
@@ -98,7 +101,12 @@ fn compare_codes<T>(name: &'static str, inject_fault: fn(&mut ProcessCluster) ->
     std::thread::scope(|scope| {
         let upstream_codes = scope.spawn(|| collect_codes(EtcdKind::Upstream));
         let codes = collect_codes(EtcdKind::Mainstay);
-        assert_eq!(codes, upstream_codes.join().expect("the upstream cluster works"));
+        let mut expected_codes = upstream_codes.join().expect("the upstream cluster works");
+        // Upstream's local calls hang too if the stall catches it in a commit of its database.
+        for call in LOCAL_CALLS {
+            expected_codes.entry(call).and_modify(|code| *code = code.or(Some(Code::Ok)));
+        }
+        assert_eq!(codes, expected_codes);
     });
 }
 

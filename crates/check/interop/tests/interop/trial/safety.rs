@@ -48,7 +48,8 @@ fn put_many(member: &StandaloneMember, count: usize, value_bytes: usize) {
 fn start_stalled_download(directory: &TestDirectory) -> (StandaloneMember, TrialProcess) {
     let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
     let member = spec.flag("--quota-backend-bytes=40000000").run();
-    put_many(&member, 10, 1_000_000);
+    // Each commit copies the last few values, so large ones could use up the quota by themselves.
+    put_many(&member, 100, 100_000);
 
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let relay_address = listener.local_addr().expect("the socket is open").to_string();
@@ -77,7 +78,7 @@ fn etcdctl_trial_cancels_snapshot_download_before_database_reaches_quota() {
     let directory = TestDirectory::new("trial-growth");
     let (member, trial) = start_stalled_download(&directory);
 
-    put_many(&member, 14, 1_000_000);
+    put_many(&member, 140, 100_000);
     let (code, report) = trial.wait_for_report();
 
     assert_eq!(code, Some(1));
