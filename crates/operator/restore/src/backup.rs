@@ -10,7 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_snapshot_file::{
-    check_damage_marker, checksum_matches, read_alarm, verify_page_checksums,
+    check_damage_marker, checksum_matches, describe_dropped_alarm, read_alarm,
+    verify_page_checksums,
 };
 use serde::{Deserialize, Serialize};
 
@@ -134,20 +135,12 @@ impl Backup {
     }
 
     fn check_alarm(&mut self, alarm: Option<AlarmType>, accepted: &[Risk]) -> Result<()> {
-        let warning = match alarm {
-            None | Some(AlarmType::None) => return Ok(()),
-            Some(AlarmType::Nospace) => {
-                "the backup's NOSPACE alarm is dropped. It returns unless the database fits its \
-                 quota, so see docs/guides/disk-space.md"
-            }
-            Some(AlarmType::Corrupt) => {
-                let explanation = "it was saved during a CORRUPT alarm, so its data may be wrong. \
-                                   Use an earlier backup, unless this one is from an intact member";
-                Risk::CorruptAlarm.require(accepted, explanation)?;
-                "the backup's CORRUPT alarm is dropped"
-            }
-        };
-        self.warnings.push(warning.to_owned());
+        if alarm == Some(AlarmType::Corrupt) {
+            let explanation = "it was saved during a CORRUPT alarm, so its data may be wrong. Use \
+                               an earlier backup, unless this one is from an intact member";
+            Risk::CorruptAlarm.require(accepted, explanation)?;
+        }
+        self.warnings.extend(alarm.and_then(describe_dropped_alarm).map(str::to_owned));
         Ok(())
     }
 

@@ -36,8 +36,9 @@ mod tests;
 
 use std::time::Duration;
 
-use mainstay_config::Config;
+use mainstay_config::{Config, Url};
 use mainstay_member_runtime::Bootstrap;
+use mainstay_membership::Member;
 
 pub use error::Error;
 pub use list::{InitialCluster, InitialClusterError};
@@ -66,14 +67,34 @@ pub struct BootstrapOutcome {
 /// report, or cannot be discovered. Also fails if the peer TLS files cannot be loaded, or if the
 /// caller's thread group is canceled.
 pub fn bootstrap(config: &Config) -> Result<BootstrapOutcome, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let resolver = SystemResolver::from_resolv_conf();
     let mut bootstrapper = Bootstrapper::new(config, resolver, Timeouts::default())?;
+    let bootstrap = block_on(bootstrapper.run())??;
+    Ok(BootstrapOutcome { bootstrap, peer_server_name: bootstrapper.http.server_name })
+}
 
-    let result = runtime.block_on(mainstay_env_os::threads::until_canceled(bootstrapper.run()));
+/// Returns whether the cluster of `member` responds at one of that member's peer URLs.
+///
+/// A proxy or another cluster that has taken over the address does not count. Blocks for up to 10
+/// seconds.
+///
+/// # Errors
+/// Fails if the peer TLS files cannot be loaded, or if the caller's thread group is canceled.
+pub fn is_member_running(config: &Config, member: &Member) -> Result<bool, Error> {
+    let resolver = SystemResolver::from_resolv_conf();
+    let Bootstrapper { http, timeouts, .. } =
+        Bootstrapper::new(config, resolver, Timeouts::default())?;
+    let urls = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+    let cluster = block_on(peers::fetch_cluster_concurrently(&http, urls, timeouts.fetch_members))?;
+    Ok(cluster.is_some_and(|cluster| cluster.members.iter().any(|other| other.id == member.id)))
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> Result<T, Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(mainstay_env_os::threads::until_canceled(future));
     // Do not wait for a lookup that hangs in the system's resolver.
     runtime.shutdown_background();
-    Ok(BootstrapOutcome { bootstrap: result??, peer_server_name: bootstrapper.http.server_name })
+    Ok(result?)
 }
 
 /// Timeouts and retry delays of the bootstrap. Tests override them.

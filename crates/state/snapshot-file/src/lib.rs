@@ -37,7 +37,9 @@ pub use error::SnapshotFileError;
 pub use initial_members::{InitialMembers, InitialMembersError};
 pub use member_db::{check_damage_marker, verify_page_checksums};
 pub use migrate::{TargetVersionError, parse_target_version};
-pub use restore::{AlarmPolicy, RestoreEvent, RestoreOptions, RestoreSummary, restore};
+pub use restore::{
+    AlarmPolicy, RestoreEvent, RestoreOptions, RestoreSummary, describe_dropped_alarm, restore,
+};
 pub use staging::{STAGING_DIR, STAGING_SUFFIX};
 pub use status::{SnapshotStatus, read_latest_revision, read_status};
 pub use unused_revision::choose_unused_revision;

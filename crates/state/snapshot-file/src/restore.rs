@@ -54,6 +54,18 @@ pub enum AlarmPolicy {
     Drop,
 }
 
+/// Returns the warning of a restore that drops `alarm`.
+pub fn describe_dropped_alarm(alarm: AlarmType) -> Option<&'static str> {
+    match alarm {
+        AlarmType::None => None,
+        AlarmType::Nospace => Some(
+            "the backup's NOSPACE alarm is dropped. It returns unless the database fits its quota, \
+             so see docs/guides/disk-space.md",
+        ),
+        AlarmType::Corrupt => Some("the backup's CORRUPT alarm is dropped"),
+    }
+}
+
 /// A progress notification from a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreEvent {

@@ -1,20 +1,27 @@
 //! Restores a single-member cluster from the archive into a data directory that has no WAL.
+//!
+//! These are the steps of every restore (`docs/design/backup-and-restore.md`), for a member that has
+//! no old data and nobody to ask.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use mainstay_archive::{
     ARCHIVE_SILENCE_MAX, Archive, ArchiveError, ArchiveReplay, ReplayError, ReplayProgress,
     ReplayTarget, Timeline, choose_newest_timeline, format_time,
 };
 use mainstay_archive_store::standby::STANDBY_DIR_NAME;
+use mainstay_bootstrap::is_member_running;
 use mainstay_config::{ArchiveRestoreMode, ClusterState, Config};
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, threads};
-use mainstay_snapshot_file::{AlarmPolicy, InitialMembers, RestoreOptions, choose_unused_revision};
+use mainstay_membership::Member;
+use mainstay_snapshot_file::{
+    AlarmPolicy, InitialMembers, RestoreOptions, choose_unused_revision, describe_dropped_alarm,
+};
 use mainstay_types::DataDir;
 use mainstay_wal::WalOptions;
 
@@ -46,7 +53,7 @@ pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Restores the latest state, unless the archive is empty. Waits while the store or the
-/// encryption keys are unavailable, and while another member is writing to the archive.
+/// encryption keys are unavailable, and while the old member is writing to the archive or responds.
 pub(super) fn restore_latest(
     archive: &Archive,
     config: &Config,
@@ -57,22 +64,31 @@ pub(super) fn restore_latest(
     let ignore_progress: ReplayProgress = Arc::new(|_, _| {});
     let db_path = create_work_dir(config)?.join("db");
     let try_replay = || -> anyhow::Result<_> {
-        let Some((timeline, highest_revision)) =
-            wait_for_inactive_timeline(archive, archive_interval + ARCHIVE_SILENCE_MAX)?
-        else {
-            return Ok(None);
-        };
-        tracing::info!("restoring from the archive: {}", timeline.describe());
-        let mut replay = ArchiveReplay::start(
-            archive,
-            &timeline,
-            ReplayTarget::Latest,
-            &disk,
-            &db_path,
-            &ignore_progress,
-        )?;
-        replay.run(ReplayTarget::Latest, &mut |_, _| {})?;
-        Ok(Some((replay, highest_revision)))
+        loop {
+            let Some((timeline, highest_revision)) =
+                wait_for_inactive_timeline(archive, archive_interval + ARCHIVE_SILENCE_MAX)?
+            else {
+                return Ok(None);
+            };
+            tracing::info!("restoring from the archive: {}", timeline.describe());
+            let mut replay = ArchiveReplay::start(
+                archive,
+                &timeline,
+                ReplayTarget::Latest,
+                &disk,
+                &db_path,
+                &ignore_progress,
+            )?;
+            replay.run(ReplayTarget::Latest, &mut |_, _| {})?;
+
+            // The archive is also quiet if the old member serves, but cannot reach the store.
+            let old_member = find_only_member(&replay)?;
+            if !is_member_running(config, old_member)? {
+                return Ok(Some((replay, highest_revision)));
+            }
+            // It may archive more writes before it stops, so this replay is of no use.
+            wait_until_stopped(config, old_member)?;
+        }
     };
 
     let mut failure_reporter = FailureReporter::new("waiting to restore from the archive");
@@ -96,15 +112,35 @@ pub(super) fn restore_latest(
         return Ok(());
     };
 
-    let member_count = replay.state_machine().membership().members().count();
-    ensure!(
-        member_count == 1,
-        "--archive-restore: the archived cluster has {member_count} members, and the others may \
-         still be running: add this member to them, or {advice}"
-    );
     create_member(replay, highest_revision, config, AlarmPolicy::RejectCorrupt)
         .map(drop)
         .map_err(|error| anyhow::anyhow!("--archive-restore: {error:#}; {advice}"))
+}
+
+/// Returns the member of the archived cluster. Fails if there are several.
+fn find_only_member(replay: &ArchiveReplay) -> anyhow::Result<&Member> {
+    let members = Vec::from_iter(replay.state_machine().membership().members());
+    let [member] = members[..] else {
+        bail!(
+            "the archived cluster has {} members, and the others may still be running. If so, add \
+             this member to them",
+            members.len()
+        );
+    };
+    Ok(member)
+}
+
+fn wait_until_stopped(config: &Config, member: &Member) -> anyhow::Result<()> {
+    let mut wait_reporter = FailureReporter::new("waiting for the old member to stop");
+    let urls = member.peer_urls.join(",");
+    while is_member_running(config, member)? {
+        wait_reporter.report(&format_args!(
+            "member {} responds at {urls}, and may have writes that the archive lacks",
+            member.id
+        ));
+        threads::sleep(RETRY_INTERVAL)?;
+    }
+    Ok(())
 }
 
 /// Returns whether a replay failed only because the store or the encryption keys are unavailable.
@@ -173,15 +209,19 @@ pub(super) fn create_member(
         wal: WalOptions::default(),
     };
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    mainstay_snapshot_file::restore(&disk, &restore_options, &mut |_| {})?;
+    let alarm = mainstay_snapshot_file::restore(&disk, &restore_options, &mut |_| {})?.alarm;
     remove_replay_files(config);
 
     let restored_revision = restore_point.revision;
     let time = format_time(restore_point.time);
-    let summary = format!(
+    let mut summary = format!(
         "restored revision {restored_revision} of {time}; new revisions begin after {min_revision}"
     );
     tracing::info!("{summary}");
+    if let Some(warning) = alarm.and_then(describe_dropped_alarm) {
+        tracing::warn!("{warning}");
+        summary = format!("{summary}; {warning}");
+    }
     Ok(summary)
 }
 

@@ -60,6 +60,53 @@ fn restore_at_startup_waits_until_archive_is_reachable_and_old_member_stops() {
 }
 
 #[test]
+fn restore_at_startup_waits_for_old_member_that_cannot_reach_archive() {
+    let fixture = ArchiveFixture::new();
+    fixture.set_store_unreachable(false);
+    let old_route = fixture.path("route");
+    replace_symlink(&old_route, &fixture.path("store"));
+    let old_url_flag = format!("--archive-url=file://{}", old_route.display());
+    let old_member = fixture.member_spec("first").flag(&old_url_flag).run();
+    fixture.wait_until_archived(1);
+
+    replace_symlink(&old_route, &old_route);
+    run_etcdctl(&old_member.endpoint(), "put unarchived value");
+    let new_spec = fixture.member_spec("second").flag(RESTORE_IF_EMPTY);
+    let new_member = spawn_and_wait_for_log(&new_spec, "waiting for the old member to stop");
+    assert!(!fixture.path("second/member").exists());
+
+    replace_symlink(&old_route, &fixture.path("store"));
+    fixture.wait_until_archived(2);
+    old_member.stop();
+    new_member.wait_for_log("ready to serve client requests");
+    assert_eq!(run_etcdctl(&client_endpoint(&new_spec), "get unarchived"), "unarchived\nvalue\n");
+}
+
+#[test]
+fn restore_at_startup_drops_nospace_with_warning_and_rejects_corrupt() {
+    let fixture = ArchiveFixture::new();
+    fixture.set_store_unreachable(false);
+    let stop_with_alarm = |member: StandaloneMember, alarm: &str| {
+        let request = format!(r#"{{"action": "ACTIVATE", "alarm": "{alarm}", "memberID": 1}}"#);
+        post_json(&member.endpoint(), "/v3/maintenance/alarm", &request);
+        member.stop();
+    };
+
+    let first_member = fixture.member_spec("first").run();
+    fixture.wait_until_archived(1);
+    stop_with_alarm(first_member, "NOSPACE");
+    let second_member = fixture.member_spec("second").flag(RESTORE_IF_EMPTY).run();
+    assert!(second_member.log().contains("NOSPACE alarm is dropped"));
+    run_etcdctl(&second_member.endpoint(), "put key value");
+
+    stop_with_alarm(second_member, "CORRUPT");
+    let error =
+        run_command(&mut fixture.member_spec("third").command(), RESTORE_IF_EMPTY).unwrap_err();
+    assert!(error.contains("CORRUPT"), "{error}");
+    assert!(!fixture.path("third/member").exists());
+}
+
+#[test]
 fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
     let fixture = ArchiveFixture::new();
     fixture.set_store_unreachable(false);
