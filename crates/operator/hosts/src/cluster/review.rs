@@ -139,12 +139,16 @@ pub(super) fn review_undo(fleet: &mut Fleet<'_>, cluster_id: u64, accepted: &[Ri
     }
 
     let old_facts = old_facts.context("no host can read the old data")?;
-    let current_facts =
-        fleet.read_current_facts()?.filter(|facts| facts.cluster_id != Some(cluster_id));
-    print_line(format_facts(&[
-        ("Old data", Some(&old_facts)),
-        ("Current", current_facts.as_ref()),
-    ]));
+    match fleet.read_current_facts()? {
+        // The restore has not got as far as starting its cluster.
+        Some(facts) if facts.cluster_id == Some(cluster_id) => {
+            print_line(format_facts(&[("Old data", Some(&old_facts))]));
+        }
+        facts => {
+            let columns = [("Old data", Some(&old_facts)), ("Current", facts.as_ref())];
+            print_line(format_facts(&columns));
+        }
+    }
 
     let voters = old_facts.members.iter().filter(|member| !member.is_learner);
     let voter_count = voters.clone().count();

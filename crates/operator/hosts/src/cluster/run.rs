@@ -354,7 +354,10 @@ impl ClusterRun<'_> {
 
         let displacing_actions =
             [HostAction::SetAside, HostAction::Uninstall, HostAction::Activate];
-        if had_data && displacing_actions.into_iter().any(|action| includes(plan, action)) {
+        let has_displaced_data = plan.iter().any(|step| {
+            displacing_actions.contains(&step.action) && !self.executor.has_given_up(step)
+        });
+        if had_data && has_displaced_data {
             print_line(format_args!(
                 "The former data stays in {DATA_DIR}/replaced-* until you delete it."
             ));
@@ -389,7 +392,11 @@ impl ClusterRun<'_> {
         }
         drop(spinner);
 
-        print_line(label);
+        if steps.iter().any(|step| self.executor.has_given_up(step)) {
+            print_line(format_args!("{label}: failed"));
+        } else {
+            print_line(label);
+        }
         for remark in self.executor.remarks.drain(..) {
             print_line(remark);
         }

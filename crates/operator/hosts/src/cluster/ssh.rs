@@ -190,7 +190,8 @@ impl AgentSession {
         let stderr = self.stderr.rewind().and_then(|()| io::read_to_string(&self.stderr));
         let stderr = stderr.unwrap_or_default().trim().to_owned();
         if status.code().is_none_or(|code| code == SSH_EXIT_CODE) {
-            return ConnectionError { destination, reason: stderr }.into();
+            let reason = if stderr.is_empty() { status.to_string() } else { stderr };
+            return ConnectionError { destination, reason }.into();
         }
         anyhow::anyhow!(
             "cannot run mainstay-operator through `ssh {destination}`. It needs root or sudo \

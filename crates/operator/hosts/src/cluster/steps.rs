@@ -273,6 +273,12 @@ impl<'a> StepExecutor<'a> {
         Ok(())
     }
 
+    /// Returns whether `step` was to stop or uninstall a leaving host, which has failed instead.
+    pub(super) fn has_given_up(&self, step: &ClusterStep) -> bool {
+        let is_absent = self.fleet.absent_hosts.keys().any(|address| address.as_str() == step.host);
+        is_absent && matches!(step.action, HostAction::Stop | HostAction::Uninstall)
+    }
+
     fn wait_until_safe(
         &mut self,
         step: &ClusterStep,
