@@ -248,7 +248,7 @@ sections:
       - name: hosts-chores
         claim: Routine changes lose no write, with the command killed at each step
         command: .ci/hosts chores
-        needs: *hosts
+        needs: [root, Debian, micromamba, Python]
         work: &assertions {assertions: '^\[\d+ s\] ok: ', scenarios: '^\[\d+ s\] passed: '}
       - name: hosts-disasters
         claim: Lost hosts and data are recovered, with the command killed at each step
