@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use mainstay_interop::{FakeKubelet, TestDirectory, free_ports, mainstay_binary};
+use mainstay_interop::{
+    FakeKubelet, TestDirectory, development_binary, free_ports, mainstay_binary,
+};
 use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_testing::{MemberPorts, TIMEOUT, unshare_command, until};
 use rcgen::{DnType, ExtendedKeyUsagePurpose};
@@ -437,6 +439,8 @@ fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
 
     let command_with = |arg: &Path| {
         let mut command = script_command("cluster-restore.sh", &node.root);
+        // A release cannot kill itself. The script runs the operator that is next to etcdctl.
+        command.env("ETCDCTL", development_binary("etcdctl"));
         command.arg(arg);
         command
     };

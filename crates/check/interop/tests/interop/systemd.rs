@@ -6,7 +6,9 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mainstay_interop::{TestDirectory, free_ports, mainstay_binary, write_executable_script};
+use mainstay_interop::{
+    TestDirectory, development_binary, free_ports, mainstay_binary, write_executable_script,
+};
 use mainstay_testing::{MemberPorts, until};
 
 use crate::archive::post_json;
@@ -231,6 +233,10 @@ fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
     let directory = TestDirectory::new("systemd-undo");
     let host = SystemdHost::with_backup(directory.path());
     run_ok(&mut host.restore_command());
+
+    // A release cannot kill itself. The host's root comes first in its search path.
+    let operator = development_binary("mainstay-operator");
+    std::os::unix::fs::symlink(operator, host.root.join("mainstay-operator")).unwrap();
 
     check_undo_after_each_step(
         directory.path(),

@@ -38,6 +38,13 @@ fn current_revision(endpoint: &str, flags: &str) -> i64 {
     response["header"]["revision"].as_i64().expect("the header has a revision")
 }
 
+/// Returns the revision of the last compaction, or -1 if there was none.
+fn compact_revision(endpoint: &str) -> i64 {
+    let response: Value = serde_json::from_str(&run_etcdctl(endpoint, "endpoint hashkv -w json"))
+        .expect("valid JSON");
+    response[0]["HashKV"]["compact_revision"].as_i64().expect("the response has the revision")
+}
+
 /// An `etcdctl trial` process that runs until it is interrupted or fails.
 struct TrialProcess {
     process: InteractiveProcess,
@@ -324,10 +331,7 @@ fn etcdctl_trial_is_inconclusive_if_final_comparison_cannot_run() {
     // comparison has completed.
     for revision in [2, 3] {
         run_etcdctl(&member.endpoint(), &format!("compact {revision}"));
-        let expected_field = format!("\"compact_revision\":{revision}");
-        until("the copy is compacted", || {
-            run_etcdctl(&copy_endpoint, "endpoint hashkv -w json").contains(&expected_field)
-        });
+        until("the copy is compacted", || compact_revision(&copy_endpoint) == revision);
     }
 
     member.kill();
@@ -355,7 +359,12 @@ fn soak_etcdctl_trial_stays_in_sync_under_kube_apiserver_load() {
     let spec = member.spec().clone();
     member.kill();
     let _member = spec.run();
-    trial.wait_for_revision(current_revision(&endpoint, "") + 10);
+    let copy_endpoint = trial.wait_for_revision(current_revision(&endpoint, "") + 10);
+
+    for _ in 0..2 {
+        let previous_revision = compact_revision(&copy_endpoint);
+        until("the copy is compacted", || compact_revision(&copy_endpoint) > previous_revision);
+    }
 
     let (code, report) = trial.interrupt();
     assert_eq!((code, &report["equal"]), (Some(0), &true.into()), "{report}");
