@@ -258,12 +258,18 @@ fn soak_slow_request_is_attributed_to_cpu_limit_when_throttled() {
         std::fs::write(cgroup.join(file), value.to_string()).expect("configure the cgroup");
     }
 
-    wait_for_diagnosis(&fixture, "the CPU limit of m1", || {
+    let write_values = || {
         for _ in 0..20 {
             fixture.put("/slow", vec![0; 100_000]);
         }
+    };
+    wait_for_diagnosis(&fixture, "the CPU limit of m1", write_values);
+
+    // The doctor looks at a share of the member's time, which one slow request need not reach.
+    until("the doctor reports the CPU limit", || {
+        write_values();
+        fixture.etcdctl_stdout("doctor").contains("m1 is throttled by its CPU limit")
     });
-    assert_contains(&fixture.doctor_finding("cpu-limit", ""), "m1");
 
     fixture.cluster.nodes[0].kill();
     std::fs::remove_dir(cgroup).expect("the cgroup is empty");
