@@ -75,6 +75,11 @@ fn key_count() -> usize {
     gate_or_soak(200, 1_000)
 }
 
+/// Returns the number of puts that each of the [`HeavyWorkload::Writers`] interleaves.
+fn puts_per_writer() -> usize {
+    gate_or_soak(2, 8)
+}
+
 fn watch_all_request() -> pb::WatchRequest {
     let key = "k".into();
     let range_end = "l".into();
@@ -140,7 +145,7 @@ async fn send_incomplete_requests_until_closed(endpoint: &str) {
 }
 
 /// Runs one client. If it reads its responses, they must be complete despite the memory limit.
-/// Returns the number of its puts that failed, which only an excessive workload may have.
+/// Returns the number of its puts that were refused or disconnected, which the test must check.
 #[expect(clippy::too_many_lines, reason = "one match arm per workload")]
 async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     let client = connect(&endpoint).await;
@@ -152,8 +157,7 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     match workload {
         HeavyWorkload::Writers => {
             let request = put_request("big".into(), 1_000_000, false);
-            let errors = put_concurrently(&client, gate_or_soak(2, 8), request).await;
-            assert!(errors.is_empty(), "{errors:?}");
+            return count_refusals(&put_concurrently(&client, puts_per_writer(), request).await);
         }
         HeavyWorkload::PreviousValues => {
             let request = put_request("big".into(), 500_000, true);
@@ -349,10 +353,10 @@ fn run_mixes_on_cluster(
 
 #[test]
 fn all_heavy_workloads_together_stay_within_memory_limit() {
-    run_workload_mixes(
-        1,
-        &[HeavyWorkload::MIXED.map(|(workload, count)| (workload, count.div_ceil(2))).into()],
-    );
+    let mix = HeavyWorkload::MIXED.map(|(workload, count)| (workload, count.div_ceil(2)));
+    for outcome in run_workload_mixes(1, &[mix.into()]) {
+        assert_eq!(outcome.failed_puts, 0, "{outcome:?}");
+    }
 }
 
 #[test]
@@ -369,8 +373,11 @@ const LIGHT_CLIENT_LATENCY_MAX: Duration = Duration::from_secs(7);
 fn soak_light_client_meets_default_timeout_during_and_after_excessive_writers() {
     let excessive_writers = vec![(HeavyWorkload::ExcessiveWriters, 3)];
     let ordinary_writers = vec![(HeavyWorkload::Writers, 96), (HeavyWorkload::Lists, 6)];
-    for outcome in run_workload_mixes(1, &[excessive_writers, ordinary_writers]) {
-        assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
+    for outcomes in run_workload_mixes(1, &[excessive_writers, ordinary_writers]).chunks(2) {
+        for outcome in outcomes {
+            assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
+        }
+        assert_eq!(outcomes[1].failed_puts, 0, "an ordinary writer failed: {outcomes:?}");
     }
 }
 
@@ -392,8 +399,12 @@ fn soak_random_heavy_workload_mixes_stay_within_memory_limit() {
     let mut rng = mainstay_env_os::OsRng::new();
     let mut pick_workload =
         |_| HeavyWorkload::MIXED[(rng.next_u64() % HeavyWorkload::MIXED.len() as u64) as usize];
-    for member_count in [1, 3] {
+    // In a cluster, replication can briefly fill the memory up to the level at which a member
+    // closes its largest connection (docs/design/memory.md). Three closures per mix are allowed.
+    for (member_count, max_closed_writers) in [(1, 0), (3, 3)] {
         let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick_workload).collect()).collect();
-        run_workload_mixes(member_count, &mixes);
+        for outcome in run_workload_mixes(member_count, &mixes) {
+            assert!(outcome.failed_puts <= max_closed_writers * puts_per_writer(), "{outcome:?}");
+        }
     }
 }
