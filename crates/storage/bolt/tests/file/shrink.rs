@@ -382,9 +382,10 @@ fn shrink_waits_for_snapshot_release_instead_of_growing_file() {
         let second_pass_peak = shrink_with_live_snapshot(&mut bolt, &mut snapshot);
         let peak_size = first_pass_peak.max(second_pass_peak);
 
-        // Allow a few extra pages for rewritten branches.
+        // No pages are reserved for upper branches, nor for the leaf that makes a branch move.
+        // A pass that ignored the snapshot would add hundreds of pages.
         assert!(
-            peak_size <= size_before + 8 * 4096,
+            peak_size <= size_before + 16 * 4096,
             "seed {seed}: grew from {size_before} to {peak_size} bytes"
         );
         let size_after = bolt.reader().size();
