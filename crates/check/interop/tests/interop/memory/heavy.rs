@@ -21,6 +21,8 @@ use super::support::{
 use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
 const MEMORY_LIMIT_MIB: u64 = 256;
+/// The memory use from which a member may refuse calls: 88% of its limit.
+const NEARLY_FULL_MIB: u64 = MEMORY_LIMIT_MIB * 7 / 8;
 const VALUE_BYTES: usize = 100_000;
 /// How long a client stays connected without reading its responses.
 const STALL_DURATION: Duration = Duration::from_secs(3);
@@ -114,7 +116,11 @@ async fn put_concurrently(
 }
 
 /// Returns the number of errors, each of which must be a refusal or a closed connection.
+#[expect(clippy::print_stdout, reason = "explains a test that fails because of the count")]
 fn count_refusals(errors: &[tonic::Status]) -> usize {
+    if let Some(error) = errors.first() {
+        println!("{} puts of one client failed: {error}", errors.len());
+    }
     for error in errors {
         // Only an error of the connection has a source.
         let is_disconnected = std::error::Error::source(error).is_some();
@@ -256,11 +262,13 @@ async fn run_light_client(endpoint: String, is_done: Arc<AtomicBool>) -> Duratio
     max_latency
 }
 
-/// What the clients of one mix experienced.
+/// What the clients and members of one mix experienced.
 #[derive(Debug)]
 struct MixOutcome {
     light_client_latency: Duration,
     failed_puts: usize,
+    /// The highest memory use of any member.
+    peak_mib: u64,
 }
 
 /// Runs each mix, and asserts that no member exceeds its memory limit. A mix lists workloads that
@@ -326,13 +334,13 @@ fn run_mixes_on_cluster(
                 .block_on(light_client)
                 .expect("the light client is served"),
             failed_puts: failure_counts.into_iter().sum(),
+            peak_mib: pids.clone().map(peak_anonymous_mib).max().expect("a member is running"),
         };
 
-        let peak_mib = pids.clone().map(peak_anonymous_mib).max();
         let duration = start_time.elapsed();
-        println!("took {duration:.1?}, peak {peak_mib:?} MiB, {outcome:.1?}");
+        println!("took {duration:.1?}, {outcome:.1?}");
+        assert!(outcome.peak_mib < MEMORY_LIMIT_MIB, "{outcome:?} with {mix:?}");
         outcomes.push(outcome);
-        assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
         for pid in pids.clone() {
             reset_peak_rss(pid);
         }
@@ -399,12 +407,13 @@ fn soak_random_heavy_workload_mixes_stay_within_memory_limit() {
     let mut rng = mainstay_env_os::OsRng::new();
     let mut pick_workload =
         |_| HeavyWorkload::MIXED[(rng.next_u64() % HeavyWorkload::MIXED.len() as u64) as usize];
-    // In a cluster, replication can briefly fill the memory up to the level at which a member
-    // closes its largest connection (docs/design/memory.md). Three closures per mix are allowed.
-    for (member_count, max_closed_writers) in [(1, 0), (3, 3)] {
+    for member_count in [1, 3] {
         let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick_workload).collect()).collect();
         for outcome in run_workload_mixes(member_count, &mixes) {
-            assert!(outcome.failed_puts <= max_closed_writers * puts_per_writer(), "{outcome:?}");
+            // A writer interleaves twice the memory that is guaranteed, so a few may fail if other
+            // clients have nearly filled the rest (docs/design/memory.md).
+            let max_failed_writers = if outcome.peak_mib >= NEARLY_FULL_MIB { 3 } else { 0 };
+            assert!(outcome.failed_puts <= max_failed_writers * puts_per_writer(), "{outcome:?}");
         }
     }
 }
