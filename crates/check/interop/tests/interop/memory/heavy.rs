@@ -21,8 +21,6 @@ use super::support::{
 use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
 const MEMORY_LIMIT_MIB: u64 = 256;
-/// The memory use from which a member may refuse calls: 88% of its limit.
-const NEARLY_FULL_MIB: u64 = MEMORY_LIMIT_MIB * 7 / 8;
 const VALUE_BYTES: usize = 100_000;
 /// How long a client stays connected without reading its responses.
 const STALL_DURATION: Duration = Duration::from_secs(3);
@@ -77,11 +75,6 @@ fn key_count() -> usize {
     gate_or_soak(200, 1_000)
 }
 
-/// Returns the number of puts that each of the [`HeavyWorkload::Writers`] interleaves.
-fn puts_per_writer() -> usize {
-    gate_or_soak(2, 8)
-}
-
 fn watch_all_request() -> pb::WatchRequest {
     let key = "k".into();
     let range_end = "l".into();
@@ -116,11 +109,7 @@ async fn put_concurrently(
 }
 
 /// Returns the number of errors, each of which must be a refusal or a closed connection.
-#[expect(clippy::print_stdout, reason = "explains a test that fails because of the count")]
 fn count_refusals(errors: &[tonic::Status]) -> usize {
-    if let Some(error) = errors.first() {
-        println!("{} puts of one client failed: {error}", errors.len());
-    }
     for error in errors {
         // Only an error of the connection has a source.
         let is_disconnected = std::error::Error::source(error).is_some();
@@ -151,7 +140,7 @@ async fn send_incomplete_requests_until_closed(endpoint: &str) {
 }
 
 /// Runs one client. If it reads its responses, they must be complete despite the memory limit.
-/// Returns the number of its puts that were refused or disconnected, which the test must check.
+/// Returns the number of its puts that failed, which only an excessive workload may have.
 #[expect(clippy::too_many_lines, reason = "one match arm per workload")]
 async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     let client = connect(&endpoint).await;
@@ -163,7 +152,8 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     match workload {
         HeavyWorkload::Writers => {
             let request = put_request("big".into(), 1_000_000, false);
-            return count_refusals(&put_concurrently(&client, puts_per_writer(), request).await);
+            let errors = put_concurrently(&client, gate_or_soak(2, 8), request).await;
+            assert!(errors.is_empty(), "{errors:?}");
         }
         HeavyWorkload::PreviousValues => {
             let request = put_request("big".into(), 500_000, true);
@@ -262,13 +252,11 @@ async fn run_light_client(endpoint: String, is_done: Arc<AtomicBool>) -> Duratio
     max_latency
 }
 
-/// What the clients and members of one mix experienced.
+/// What the clients of one mix experienced.
 #[derive(Debug)]
 struct MixOutcome {
     light_client_latency: Duration,
     failed_puts: usize,
-    /// The highest memory use of any member.
-    peak_mib: u64,
 }
 
 /// Runs each mix, and asserts that no member exceeds its memory limit. A mix lists workloads that
@@ -334,13 +322,13 @@ fn run_mixes_on_cluster(
                 .block_on(light_client)
                 .expect("the light client is served"),
             failed_puts: failure_counts.into_iter().sum(),
-            peak_mib: pids.clone().map(peak_anonymous_mib).max().expect("a member is running"),
         };
 
+        let peak_mib = pids.clone().map(peak_anonymous_mib).max();
         let duration = start_time.elapsed();
-        println!("took {duration:.1?}, {outcome:.1?}");
-        assert!(outcome.peak_mib < MEMORY_LIMIT_MIB, "{outcome:?} with {mix:?}");
+        println!("took {duration:.1?}, peak {peak_mib:?} MiB, {outcome:.1?}");
         outcomes.push(outcome);
+        assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
         for pid in pids.clone() {
             reset_peak_rss(pid);
         }
@@ -361,10 +349,10 @@ fn run_mixes_on_cluster(
 
 #[test]
 fn all_heavy_workloads_together_stay_within_memory_limit() {
-    let mix = HeavyWorkload::MIXED.map(|(workload, count)| (workload, count.div_ceil(2)));
-    for outcome in run_workload_mixes(1, &[mix.into()]) {
-        assert_eq!(outcome.failed_puts, 0, "{outcome:?}");
-    }
+    run_workload_mixes(
+        1,
+        &[HeavyWorkload::MIXED.map(|(workload, count)| (workload, count.div_ceil(2))).into()],
+    );
 }
 
 #[test]
@@ -381,11 +369,8 @@ const LIGHT_CLIENT_LATENCY_MAX: Duration = Duration::from_secs(7);
 fn soak_light_client_meets_default_timeout_during_and_after_excessive_writers() {
     let excessive_writers = vec![(HeavyWorkload::ExcessiveWriters, 3)];
     let ordinary_writers = vec![(HeavyWorkload::Writers, 96), (HeavyWorkload::Lists, 6)];
-    for outcomes in run_workload_mixes(1, &[excessive_writers, ordinary_writers]).chunks(2) {
-        for outcome in outcomes {
-            assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
-        }
-        assert_eq!(outcomes[1].failed_puts, 0, "an ordinary writer failed: {outcomes:?}");
+    for outcome in run_workload_mixes(1, &[excessive_writers, ordinary_writers]) {
+        assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
     }
 }
 
@@ -409,11 +394,6 @@ fn soak_random_heavy_workload_mixes_stay_within_memory_limit() {
         |_| HeavyWorkload::MIXED[(rng.next_u64() % HeavyWorkload::MIXED.len() as u64) as usize];
     for member_count in [1, 3] {
         let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick_workload).collect()).collect();
-        for outcome in run_workload_mixes(member_count, &mixes) {
-            // A writer interleaves twice the memory that is guaranteed, so a few may fail if other
-            // clients have nearly filled the rest (docs/design/memory.md).
-            let max_failed_writers = if outcome.peak_mib >= NEARLY_FULL_MIB { 3 } else { 0 };
-            assert!(outcome.failed_puts <= max_failed_writers * puts_per_writer(), "{outcome:?}");
-        }
+        run_workload_mixes(member_count, &mixes);
     }
 }
