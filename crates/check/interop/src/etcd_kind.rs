@@ -95,8 +95,8 @@ impl UpstreamVersion {
         format!("--initial-cluster-version={}", self.cluster_version())
     }
 
-    /// Returns whether this version predates the change, in etcd 3.5.33, 3.6.14 and 3.7.1, to how
-    /// some Raft entries are applied while authentication is enabled.
+    /// Returns whether this version is too old to run beside Mainstay while authentication is
+    /// enabled (docs/design/mixed-clusters.md).
     pub fn has_legacy_auth_apply(self) -> bool {
         matches!(self, UpstreamVersion::V3516 | UpstreamVersion::Newest35)
     }

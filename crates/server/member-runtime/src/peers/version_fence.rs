@@ -3,12 +3,13 @@
 //!
 //! Older versions differ from 3.7.1 as follows:
 //!
-//! - Before 3.5.33, 3.6.14 and 3.7.1 a member does not check permissions inside nested
-//!   transactions. With authentication enabled, its state would diverge from Mainstay's. The two
-//!   members therefore exchange no messages, and the side with a quorum continues. If a Mainstay
-//!   member cannot serve because of such a peer, it logs the reason and stops.
-//! - The same versions apply puts in nested transactions while a NOSPACE alarm is raised (etcd
-//!   pull request 22139).
+//! - Before 3.5.30, 3.6.11 and 3.7.0 a member skips some permission checks inside transactions.
+//!   With authentication enabled, its state would diverge from Mainstay's. The two members
+//!   therefore exchange no messages, and the side with a quorum continues. If a Mainstay member
+//!   cannot serve because of such a peer, it logs the reason and stops. The fence requires the
+//!   slightly later releases in [`MIN_COMPATIBLE_VERSIONS`], which also lack the next difference.
+//! - Before 3.5.33, 3.6.14 and 3.7.1 a member applies puts in nested transactions while a NOSPACE
+//!   alarm is raised (etcd pull request 22139).
 //! - Before 3.5.36 a member of 3.5 stops checking permissions when an alarm is raised, until the
 //!   alarm is disarmed or the member restarts (etcd pull request 22386).
 //!
