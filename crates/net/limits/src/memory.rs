@@ -425,6 +425,8 @@ impl MemoryBudget {
             // A follower must be able to receive any entry that its leader has accepted.
             MemoryAccount::Replication => account_bytes <= (self.limit() / 2).min(1 << 30),
             MemoryAccount::Untrusted if account_bytes > self.max_untrusted_bytes() => false,
+            // Connections are being closed, which ends this state without any request's help.
+            MemoryAccount::Requests if self.is_filled_by_requests() => false,
             _ if self.is_guaranteed(account, bytes) => true,
             MemoryAccount::Requests => {
                 bytes.saturating_add(self.expected_bytes.load(Relaxed))

@@ -12,7 +12,6 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use mainstay_limits::Limit;
 use mainstay_limits::memory::{
     ClientBudget, LIGHT_CLIENT_BYTES_MAX, MemoryAccount, MemoryReservation, PendingReservation,
 };
@@ -77,15 +76,14 @@ impl IncomingData {
 
         if self.has_room() {
             self.state = ReadState::Reading;
-        } else if self.client.budget().is_filled_by_requests() {
-            // Thousands of connections may each read a frame before the closed ones get to run.
-            self.client.close(Limit::Memory);
-            return Poll::Pending;
-        } else if matches!(self.state, ReadState::Reading) {
-            self.consecutive_turns = ConsecutiveTurns::default();
-            let turn_bytes = TURN_BYTES_MAX.min(self.client.budget().guaranteed_bytes());
-            self.state =
-                ReadState::Paused(self.client.reserve(MemoryAccount::Requests, turn_bytes));
+        } else {
+            if self.client.budget().is_filled_by_requests() {
+                // Nothing more may arrive until the closed connections have freed their memory.
+                self.end_turn();
+            }
+            if matches!(self.state, ReadState::Reading) {
+                self.queue_for_turn();
+            }
         }
         self.poll_turn(cx);
         self.update_memory();
@@ -114,6 +112,12 @@ impl IncomingData {
         // A crowd of light clients must begin to take turns before connections are closed.
         self.client.is_light(MemoryAccount::Requests, received_bytes + self.missing_bytes)
             && !budget.is_nearly_full()
+    }
+
+    fn queue_for_turn(&mut self) {
+        self.consecutive_turns = ConsecutiveTurns::default();
+        let turn_bytes = TURN_BYTES_MAX.min(self.client.budget().guaranteed_bytes());
+        self.state = ReadState::Paused(self.client.reserve(MemoryAccount::Requests, turn_bytes));
     }
 
     fn poll_turn(&mut self, cx: &mut Context<'_>) {

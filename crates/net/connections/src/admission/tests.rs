@@ -165,6 +165,26 @@ fn connection_with_interleaved_requests_completes_them_before_others_are_read() 
 }
 
 #[test]
+fn senders_wait_while_memory_is_full_and_continue_afterward() {
+    let ([sender, waiter, heavy], _index) = connections_under_pressure();
+    let mut message = receive_frames(&sender, 20);
+    let _waiting_message = receive_frames(&waiter, 20);
+
+    let excess = heavy.client.force_reserve(MemoryAccount::Incoming, MEMORY_LIMIT_BYTES / 4);
+    sender.record_request_data(FRAME_BYTES, true);
+    message.record_received_bytes(FRAME_BYTES);
+    for connection in [&sender, &waiter] {
+        assert!(!is_readable(connection));
+        assert!(!connection.client.is_closed());
+    }
+
+    drop(excess);
+    assert!(is_readable(&sender));
+    drop(message);
+    assert!(is_readable(&waiter));
+}
+
+#[test]
 fn large_request_is_not_completed_while_memory_is_full() {
     let ([connection], mut index) = connections_under_pressure();
     let mut message = receive_frames(&connection, 20);
