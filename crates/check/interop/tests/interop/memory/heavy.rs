@@ -39,6 +39,8 @@ enum HeavyWorkload {
     Snapshots,
     UnreadLists,
     UnreadWatches,
+    /// Opens 10,000 streams in a soak test. Those take half of the memory, and cannot be made to
+    /// wait, so further calls of any client may be refused until this one is disconnected.
     OpenStreams,
     /// Interleaves puts that take half of the memory, and may therefore be refused or disconnected.
     ExcessiveWriters,
@@ -69,6 +71,16 @@ impl HeavyWorkload {
             (OpenStreams, 3),
         ]
     };
+
+    /// Returns whether the workload can fill the memory to the levels at which calls fail.
+    fn is_excessive(self) -> bool {
+        use HeavyWorkload::*;
+        match self {
+            ExcessiveWriters | ExcessivePreviousValues | IncompleteRequests => true,
+            OpenStreams => mainstay_testing::is_soak(),
+            _ => false,
+        }
+    }
 }
 
 fn key_count() -> usize {
@@ -108,8 +120,16 @@ async fn put_concurrently(
     puts.join_all().await.into_iter().flatten().collect()
 }
 
-/// Returns the number of errors, each of which must be a refusal or a closed connection.
+/// Returns the number of errors, each of which must be a refusal.
 fn count_refusals(errors: &[tonic::Status]) -> usize {
+    for error in errors {
+        assert_eq!(error.code(), tonic::Code::ResourceExhausted, "{error:?}");
+    }
+    errors.len()
+}
+
+/// Returns the number of errors, each of which must be a refusal or a closed connection.
+fn count_failures(errors: &[tonic::Status]) -> usize {
     for error in errors {
         // Only an error of the connection has a source.
         let is_disconnected = std::error::Error::source(error).is_some();
@@ -140,7 +160,7 @@ async fn send_incomplete_requests_until_closed(endpoint: &str) {
 }
 
 /// Runs one client. If it reads its responses, they must be complete despite the memory limit.
-/// Returns the number of its puts that failed, which only an excessive workload may have.
+/// Returns the number of its puts that failed.
 #[expect(clippy::too_many_lines, reason = "one match arm per workload")]
 async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     let client = connect(&endpoint).await;
@@ -152,21 +172,19 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     match workload {
         HeavyWorkload::Writers => {
             let request = put_request("big".into(), 1_000_000, false);
-            let errors = put_concurrently(&client, gate_or_soak(2, 8), request).await;
-            assert!(errors.is_empty(), "{errors:?}");
+            return count_refusals(&put_concurrently(&client, gate_or_soak(2, 8), request).await);
         }
         HeavyWorkload::PreviousValues => {
             let request = put_request("big".into(), 500_000, true);
-            let errors = put_concurrently(&client, 3, request).await;
-            assert!(errors.is_empty(), "{errors:?}");
+            return count_refusals(&put_concurrently(&client, 3, request).await);
         }
         HeavyWorkload::ExcessiveWriters => {
             let request = put_request("big".into(), 1_000_000, false);
-            return count_refusals(&put_concurrently(&client, 125, request).await);
+            return count_failures(&put_concurrently(&client, 125, request).await);
         }
         HeavyWorkload::ExcessivePreviousValues => {
             let request = put_request("big".into(), 500_000, true);
-            return count_refusals(&put_concurrently(&client, 10, request).await);
+            return count_failures(&put_concurrently(&client, 10, request).await);
         }
         HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
@@ -327,8 +345,10 @@ fn run_mixes_on_cluster(
         let peak_mib = pids.clone().map(peak_anonymous_mib).max();
         let duration = start_time.elapsed();
         println!("took {duration:.1?}, peak {peak_mib:?} MiB, {outcome:.1?}");
-        outcomes.push(outcome);
         assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
+        let is_excessive = mix.iter().any(|(workload, _)| workload.is_excessive());
+        assert!(outcome.failed_puts == 0 || is_excessive, "{outcome:?} with {mix:?}");
+        outcomes.push(outcome);
         for pid in pids.clone() {
             reset_peak_rss(pid);
         }
@@ -358,6 +378,13 @@ fn all_heavy_workloads_together_stay_within_memory_limit() {
 #[test]
 fn connection_whose_incomplete_requests_exceed_memory_limit_is_closed() {
     run_workload_mixes(1, &[vec![(HeavyWorkload::IncompleteRequests, 1)]]);
+}
+
+#[test]
+#[ignore = "soak: sends 1.5 GB"]
+fn soak_writers_keep_their_connections_while_open_streams_fill_memory() {
+    use HeavyWorkload::*;
+    run_workload_mixes(1, &[vec![(OpenStreams, 3), (Writers, 96), (Transactions, 30)]]);
 }
 
 /// The request timeout of a member with default flags.
