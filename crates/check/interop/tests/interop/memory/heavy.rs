@@ -139,8 +139,20 @@ fn count_failures(errors: &[tonic::Status]) -> usize {
 }
 
 async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
-    let _calls = start_grpc_calls(endpoint, method, &request, count).await;
-    tokio::time::sleep(STALL_DURATION).await;
+    let endpoint = endpoint.to_owned();
+    let method = method.to_owned();
+    let client = async move {
+        let _calls = start_grpc_calls(&endpoint, &method, &request, count).await;
+        tokio::time::sleep(STALL_DURATION).await;
+    };
+
+    // Opening thousands of calls blocks a runtime for seconds. If the other clients shared it, they
+    // would stop sending, and the member would rightly close them as stalled.
+    let run_client = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("build the runtime").block_on(client);
+    };
+    tokio::task::spawn_blocking(run_client).await.expect("the calls start");
 }
 
 async fn send_incomplete_requests_until_closed(endpoint: &str) {
