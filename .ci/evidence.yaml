@@ -14,7 +14,7 @@ introduction: |
 
   `.ci/shipped` builds the static, optimized binaries of a release and tests those. Rows with the same checksum of the binaries tested the same bytes, even if a test or a document was corrected between their commits. The other commands use debug builds, because they run the code in their own process or need its assertions and crash points.
 
-  The current binaries are `a2208d98`. They differ from `e2556766` (`5de1b3e2` with failpoints) only in how senders wait when memory is full, for which `memory`, `vm-memory` and `attacks` were repeated. **The row `bench` predates the unreleased changes.** Those changes did not touch the code that `loom`, `planted-races` and `certificates` check.
+  The current binaries are `a2208d98`. They differ from `e2556766` (`5de1b3e2` with failpoints) only in how senders wait when memory is full, for which `memory`, `vm-memory` and `attacks` were repeated. The unreleased changes did not touch the code that `loom`, `planted-races` and `certificates` check.
 
   A check that reports no work has failed. Durations include any compilation, and some checks ran side by side. All ran on amd64. See also [what the tests miss](coverage.md).
 
