@@ -138,17 +138,17 @@ sections:
     checks:
       - name: power-cuts
         claim: Power cuts lose no acknowledged write on ext4, XFS and btrfs
-        command: .ci/shipped .ci/test soak --test interop soak_power_cuts_on --no-capture
+        command: .ci/shipped .ci/test soak --test end-to-end soak_power_cuts_on --no-capture
         needs: *tools
         work: {cuts: 'survived (\d+) power cuts', writes: '(\d+) writes survived'}
       - name: power-cut-controls
         claim: The same cuts lose writes that were not synced, and none of upstream etcd on btrfs
-        command: .ci/shipped .ci/test soak --test interop vm::power_cuts -- --skip soak_power_cuts_on
+        command: .ci/shipped .ci/test soak --test end-to-end vm::power_cuts -- --skip soak_power_cuts_on
         needs: *tools
         work: *tests
       - name: vm-memory
         claim: A member withstands bursts in 256 MiB under cgroup v2, with 16 processors
-        command: .ci/shipped .ci/test soak --test interop memory::vm
+        command: .ci/shipped .ci/test soak --test end-to-end memory::vm
         needs: *tools
         work: *tests
 
@@ -158,7 +158,7 @@ sections:
     checks:
       - name: kube-apiserver
         claim: Three members with an archive serve kube-apiserver for an hour while they are killed, and lose nothing
-        command: "MAINSTAY_LONG_RUN_MINUTES=60 .ci/shipped .ci/test soak --test interop long_run:: --no-capture"
+        command: "MAINSTAY_LONG_RUN_MINUTES=60 .ci/shipped .ci/test soak --test end-to-end long_run:: --no-capture"
         needs: *tools
         work: {kills: '(\d+) kills, ', requests: '(\d+) requests succeeded'}
       - name: differential
@@ -168,67 +168,67 @@ sections:
         work: {operations: '^(\d+) operations over'}
       - name: upgrade
         claim: A cluster upgrades from Mainstay 0.1.0 and back under load
-        command: .ci/shipped .ci/test soak --test interop between_mainstay_releases --no-capture
+        command: .ci/shipped .ci/test soak --test end-to-end between_mainstay_releases --no-capture
         needs: *tools
         work: {writes: '(\d+) writes survived'}
       - name: mixed-3.7
         claim: Members and data directories are interchangeable with etcd 3.7
-        command: ".ci/shipped .ci/test soak --test interop mixed:: swap:: -- --skip between_mainstay_releases"
+        command: ".ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases"
         needs: *tools
         work: *tests
       - name: mixed-3.6
         claim: Members and data directories are interchangeable with etcd 3.6
-        command: "MAINSTAY_MIXED_WITH=3.6 .ci/shipped .ci/test soak --test interop mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
+        command: "MAINSTAY_MIXED_WITH=3.6 .ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
         needs: *tools
         work: *tests
       - name: mixed-3.5
         claim: Members and data directories are interchangeable with etcd 3.5
-        command: "MAINSTAY_MIXED_WITH=3.5 .ci/shipped .ci/test soak --test interop mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
+        command: "MAINSTAY_MIXED_WITH=3.5 .ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
         needs: *tools
         work: *tests
       - name: archive
         claim: The archive survives kills, outages and promotions
-        command: ".ci/shipped .ci/test soak --test interop archive::"
+        command: ".ci/shipped .ci/test soak --test end-to-end archive::"
         needs: *tools
         work: *tests
       - name: memory
         claim: A member stays within its memory limit, and serves what etcd serves there
-        command: ".ci/shipped .ci/test soak --test interop memory:: -- --skip memory::vm"
+        command: ".ci/shipped .ci/test soak --test end-to-end memory:: -- --skip memory::vm"
         needs: *tools
         work: *tests
       - name: stalls
         claim: Members stay correct while their threads are suspended
-        command: ".ci/shipped .ci/test soak --test interop stalls::"
+        command: ".ci/shipped .ci/test soak --test end-to-end stalls::"
         needs: *tools
         work: *tests
       - name: attacks
         claim: The known [attacks](attacks.md) fail
-        command: ".ci/shipped .ci/test soak --test interop attacks::"
+        command: ".ci/shipped .ci/test soak --test end-to-end attacks::"
         needs: *tools
         work: *tests
       - name: clients
         claim: Published clients for Go, Node, Python and Rust work
-        command: ".ci/shipped .ci/test soak --test interop go_clients:: node_client:: python_client:: rust_client::"
+        command: ".ci/shipped .ci/test soak --test end-to-end go_clients:: node_client:: python_client:: rust_client::"
         needs: *tools
         work: *tests
       - name: raft-oracle
         claim: Raft agrees with the published crate
-        command: ".ci/test soak --test interop raft_oracle::"
+        command: ".ci/test soak --test end-to-end raft_oracle::"
         needs: *tools
         work: *tests
       - name: other-integration
         claim: The remaining tests of running binaries pass
-        command: ".ci/shipped .ci/test soak --test interop -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip raft_oracle:: --skip packages:: --skip attributed_to_cpu_limit"
+        command: ".ci/shipped .ci/test soak --test end-to-end -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip raft_oracle:: --skip packages:: --skip attributed_to_cpu_limit"
         needs: *tools
         work: *tests
       - name: cpu-limit
         claim: A request that a CPU limit of cgroup v1 delays is attributed to it
-        command: .ci/shipped .ci/test soak --test interop attributed_to_cpu_limit
+        command: .ci/shipped .ci/test soak --test end-to-end attributed_to_cpu_limit
         needs: [root, Debian, Go, micromamba, cgroup v1]
         work: *tests
       - name: crates
         claim: The remaining tests of all crates pass
-        command: .ci/test soak -E 'not (binary(interop) + package(mainstay-raft-model) + package(mainstay-sync))' -- --skip satisfy_all_properties --skip simulation_catches_every_planted_bug
+        command: .ci/test soak -E 'not (binary(end-to-end) + package(mainstay-raft-model) + package(mainstay-sync))' -- --skip satisfy_all_properties --skip simulation_catches_every_planted_bug
         needs: *tools
         work: *tests
       - name: library

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::lock::lock_across_tests;
 use crate::workspace_binaries::build_directory;
 
-const SOURCE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../interop/go/faultload");
+const SOURCE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../end-to-end/go/faultload");
 
 /// The running load. Each client sends 20 requests per second. The process is killed on drop.
 pub struct GoLoad {

@@ -1,6 +1,6 @@
 //! Provides the binaries of upstream etcd.
 //!
-//! Those of 3.6 and 3.7 are Go tests in `crates/check/interop/go-member`, which depend on upstream's
+//! Those of 3.6 and 3.7 are Go tests in `crates/check/end-to-end/go-member`, which depend on upstream's
 //! published modules and are compiled on first use. Older ones are unpacked by `.ci/peers`.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::{require_env_path, require_tool};
 /// Version of upstream etcd that tests compare Mainstay with, unless they are about a migration.
 pub const UPSTREAM_TEST_VERSION: &str = "3.7.4";
 
-const GO_MODULES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../interop/go-member");
+const GO_MODULES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../end-to-end/go-member");
 
 /// A binary from an upstream etcd release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -48,9 +48,9 @@ pub(crate) struct UnitVariable {
 }
 
 /// The module that pins the etcd release which Mainstay implements.
-pub(crate) const CURRENT_MODULE: &str = "crates/check/interop/go-member/v37";
+pub(crate) const CURRENT_MODULE: &str = "crates/check/end-to-end/go-member/v37";
 /// The module whose test binary is the server of etcd's previous minor release.
-pub(crate) const PREVIOUS_MODULE: &str = "crates/check/interop/go-member/v36";
+pub(crate) const PREVIOUS_MODULE: &str = "crates/check/end-to-end/go-member/v36";
 
 const DEFAULTS: Suite = Suite {
     name: "",

@@ -13,7 +13,7 @@
 //! A chain that Go rejects is never accepted. This crate also rejects a few rare inputs that Go
 //! accepts: legacy keys (docs/design/security.md), extra fields in an ASN.1 structure, quoted
 //! email addresses that are subject to name constraints, and percent-encoded URI hosts.
-//! `mainstay-interop` compares the two verifiers on random chains.
+//! `mainstay-end-to-end` compares the two verifiers on random chains.
 
 mod alt_names;
 mod asn1;

@@ -1,4 +1,4 @@
-//! Tests for `--discovery URL` against a fake v2 keys API. The tests in `mainstay-interop` use
+//! Tests for `--discovery URL` against a fake v2 keys API. The tests in `mainstay-end-to-end` use
 //! upstream etcd as the discovery service.
 
 use super::{expect_bootstrap_error, expect_new_cluster, strip_ids_and_sort};

@@ -140,7 +140,7 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("process_virtual_memory_max_bytes", Positive),
     ("promhttp_metric_handler_requests_in_flight", Exactly(1.0)),
     ("promhttp_metric_handler_requests_total", Positive),
-    // No file is damaged here. The runtime and interop tests cover damage and full disks.
+    // No file is damaged here. The runtime and end-to-end tests cover damage and full disks.
     ("mainstay_databases_refetched_total", Zero),
     ("mainstay_audit_lost_total", Zero),
     ("mainstay_audit_records_total", Zero),
@@ -148,7 +148,7 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("mainstay_refusals_total", Any),
     ("mainstay_memory_budget_bytes", Positive),
     ("mainstay_memory_bytes", Positive),
-    // No call waits for memory here. The interop tests of the memory budget cover that.
+    // No call waits for memory here. The end-to-end tests of the memory budget cover that.
     ("mainstay_memory_used_bytes", Positive),
     ("mainstay_memory_waiting", Zero),
     ("mainstay_db_damaged_pages_total", Zero),

@@ -1,4 +1,4 @@
-//! Tests of the flags and TLS support of `etcd grpc-proxy`. `crates/check/interop` compares its
+//! Tests of the flags and TLS support of `etcd grpc-proxy`. `crates/check/end-to-end` compares its
 //! responses with the upstream proxy's.
 
 use mainstay_testing::until;

@@ -1,0 +1,3 @@
+module mainstay.example/end-to-end/certificates
+
+go 1.26

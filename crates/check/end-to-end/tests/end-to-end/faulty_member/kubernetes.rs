@@ -1,0 +1,72 @@
+//! A real kube-apiserver and its controller managers outlast the fault of one etcd member.
+
+use std::time::{Duration, Instant};
+
+use mainstay_end_to_end::cluster::ProcessCluster;
+use mainstay_end_to_end::{EtcdKind, TestDirectory};
+use mainstay_testing::until;
+use serde_json::{Value, json};
+
+use super::{FAULTY, LEADER, stall_faulty_disk, start_cluster};
+use crate::kube_apiserver;
+
+const FAULT_DURATION: Duration = Duration::from_secs(60);
+const CREATE_INTERVAL: Duration = Duration::from_millis(200);
+/// The creates that reach the member before it notices its fault may fail. That takes about a
+/// second, in which five are sent.
+const FAILED_CREATES_MAX: usize = 5;
+
+/// Creates objects for [`FAULT_DURATION`] after `inject_fault`, whose result is kept meanwhile.
+fn check_control_plane_survives<T>(name: &'static str, inject_fault: fn(&ProcessCluster) -> T) {
+    let cluster = start_cluster(name, EtcdKind::Mainstay);
+    let directory = TestDirectory::new(name);
+    let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
+    let server = kube_apiserver::start(&directory, &endpoints, &[]);
+    until("the API server is ready", || server.request("GET", "/readyz", &Value::Null).is_some());
+
+    // Each holds a lease of its own, so that all three can exit.
+    let managers = ["first", "second", "third"].map(|lease_name| {
+        let manager = server.start_controller_manager(&directory, lease_name);
+        let path =
+            format!("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{lease_name}");
+        until("the controller manager leads", || {
+            server.request("GET", &path, &Value::Null).is_some()
+        });
+        manager
+    });
+
+    let _fault = inject_fault(&cluster);
+    let start = Instant::now();
+    let results: Vec<bool> = std::thread::scope(|scope| {
+        let mut creates = Vec::new();
+        while start.elapsed() < FAULT_DURATION {
+            let object = json!({"metadata": {"name": format!("object{}", creates.len())}});
+            let server = &server;
+            creates.push(scope.spawn(move || {
+                server.request("POST", "/api/v1/namespaces/default/configmaps", &object).is_some()
+            }));
+            std::thread::sleep(CREATE_INTERVAL);
+        }
+        creates.into_iter().map(|create| create.join().expect("the request returns")).collect()
+    });
+
+    let failure_count = results.iter().filter(|has_succeeded| !**has_succeeded).count();
+    let exit_count = managers.iter().filter_map(|manager| manager.exit_status()).count();
+    eprintln!(
+        "{failure_count} of {} creates failed, and {exit_count} managers exited",
+        results.len()
+    );
+    assert!(failure_count <= FAILED_CREATES_MAX && exit_count == 0);
+}
+
+#[test]
+#[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
+fn soak_controller_managers_survive_broken_link() {
+    check_control_plane_survives("kube-link", |cluster| cluster.partition(&[FAULTY], &[LEADER]));
+}
+
+#[test]
+#[ignore = "soak: needs kube-apiserver from .ci/kubernetes, and strace"]
+fn soak_controller_managers_survive_hung_disk() {
+    check_control_plane_survives("kube-disk", stall_faulty_disk);
+}

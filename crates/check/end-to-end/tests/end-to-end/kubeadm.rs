@@ -1,0 +1,539 @@
+//! Tests the kubeadm scripts in `deploy/` on simulated hosts, where a fake kubelet starts the
+//! member. The hosts use mutual TLS.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::Instant;
+
+use mainstay_end_to_end::{
+    FakeKubelet, TestDirectory, development_binary, free_ports, mainstay_binary,
+};
+use mainstay_testing::ca::{TestCa, replace_file};
+use mainstay_testing::{MemberPorts, TIMEOUT, unshare_command, until};
+use rcgen::{DnType, ExtendedKeyUsagePurpose};
+
+use crate::long_timeouts;
+
+/// kubeadm's directory for etcd certificates, relative to the host's root.
+const PKI_DIR: &str = "etc/kubernetes/pki/etcd";
+/// The static pod manifest that kubeadm writes for etcd.
+const MANIFEST_PATH: &str = "etc/kubernetes/manifests/etcd.yaml";
+
+pub(crate) fn to_string_lossy(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Writes `ca.crt`, and a certificate with its key for each name.
+pub(crate) fn write_certificates(directory: &Path, names: &[&str]) {
+    fs::create_dir_all(directory).expect("create the directory");
+    let ca = TestCa::named("etcd-ca");
+    replace_file(directory, "ca.crt", ca.pem());
+
+    for name in names {
+        let leaf = ca.issue_cert_with(|params| {
+            params.distinguished_name.push(DnType::CommonName, *name);
+            params.extended_key_usages =
+                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        });
+        leaf.write_files(directory, name);
+    }
+}
+
+/// Returns a command that runs the script `name` from `deploy/` on the simulated host at `root`.
+fn script_command(name: &str, root: &Path) -> Command {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
+    let mut command = Command::new("bash");
+    command.arg(path).arg("--root").arg(root).stdin(Stdio::null());
+    if name == "kubeadm-backup.sh" {
+        command.env("ETCDCTL_DIAL_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
+        command.env("ETCDCTL_COMMAND_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
+    }
+    command.env("ETCDCTL", mainstay_binary("etcdctl")).env("ETCDUTL", mainstay_binary("etcdutl"));
+    command
+}
+
+pub(crate) fn run(command: &mut Command) -> Output {
+    command.output().expect("bash runs")
+}
+
+/// Returns the output of a script, which must succeed.
+pub(crate) fn run_ok(command: &mut Command) -> String {
+    let output = run(command);
+    assert!(
+        output.status.success(),
+        "{}\n{}",
+        to_string_lossy(&output.stdout),
+        to_string_lossy(&output.stderr)
+    );
+    to_string_lossy(&output.stdout)
+}
+
+/// Asserts that the script exits with code 1, prints `reason`, and says that it changed nothing.
+pub(crate) fn assert_rejected(command: &mut Command, reason: &str) {
+    let output = run(command);
+    let stderr = to_string_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{reason}: {stderr}");
+
+    let no_change_messages = ["nothing was done", "nothing was changed", "nothing was written"];
+    assert!(
+        stderr.contains(reason)
+            && no_change_messages.iter().any(|message| stderr.contains(message)),
+        "{reason}: {stderr}"
+    );
+}
+
+/// Kills a restore at each step in turn, and then its undo at each step. Checks that the member has
+/// its original data every time.
+pub(crate) fn check_undo_after_each_step(
+    directory: &Path,
+    restore_command: impl Fn() -> Command,
+    undo_command: impl Fn() -> Command,
+    etcdctl: impl Fn(&[&str]) -> String,
+) {
+    // The binary kills itself once after each step, and records that in the given directory.
+    let is_killed = |mut command: Command, kills_dir: &str| {
+        let kills_dir = directory.join(kills_dir);
+        fs::create_dir_all(&kills_dir).expect("create the directory");
+        let output = run(command.env("MAINSTAY_OPERATOR_CRASHES", kills_dir));
+        assert!(matches!(output.status.code(), Some(0) | None), "{output:?}");
+        output.status.code().is_none()
+    };
+
+    for step in 0.. {
+        let value = format!("original-{step}");
+        etcdctl(&["put", "key", &value]);
+        let is_restore_killed = is_killed(restore_command(), "restore-kills");
+        while is_killed(undo_command(), &format!("undo-kills-{step}")) {}
+        assert_eq!(etcdctl(&["get", "key", "--print-value-only"]).trim(), value);
+
+        if !is_restore_killed {
+            return assert!(step >= 5, "the restore was killed only {step} times");
+        }
+    }
+}
+
+/// Returns whether a member's data was set aside in `data_dir`.
+pub(crate) fn has_old_data(data_dir: &Path) -> bool {
+    let mut entries = fs::read_dir(data_dir).expect("list the directory").flatten();
+    entries.any(|entry| entry.path().join("member/snap/db").exists())
+}
+
+/// A simulated kubeadm node that runs the manifest from `deploy/`.
+struct KubeadmNode {
+    root: PathBuf,
+    client_url: String,
+    kubelet: FakeKubelet,
+}
+
+impl KubeadmNode {
+    fn new(directory: &Path) -> KubeadmNode {
+        let root = directory.join("node");
+        for path in ["etc/kubernetes/manifests", "var/lib/etcd"] {
+            fs::create_dir_all(root.join(path)).expect("create the directory");
+        }
+        fs::set_permissions(root.join("var/lib/etcd"), fs::Permissions::from_mode(0o710))
+            .expect("set the mode");
+        write_certificates(&root.join(PKI_DIR), &["server", "peer", "healthcheck-client"]);
+
+        let MemberPorts { client: client_port, peer: peer_port } = free_ports();
+        let metrics_port = free_ports().client;
+        let client_url = format!("https://127.0.0.1:{client_port}");
+        let manifest = include_str!("../../../../../deploy/kubeadm-etcd.yaml")
+            .replace("https://127.0.0.1:2379,https://192.0.2.10:2379", &client_url)
+            .replace("https://192.0.2.10:2379", &client_url)
+            .replace("https://192.0.2.10:2380", &format!("https://127.0.0.1:{peer_port}"))
+            .replace("http://127.0.0.1:2381", &format!("http://127.0.0.1:{metrics_port}"));
+        fs::write(root.join(MANIFEST_PATH), manifest).expect("write the manifest");
+
+        let kubelet = FakeKubelet::start(&root, &directory.join("kubelet"));
+        KubeadmNode { root, client_url, kubelet }
+    }
+
+    fn pki_path(&self, name: &str) -> String {
+        self.root.join(PKI_DIR).join(name).display().to_string()
+    }
+
+    /// Runs etcdctl once, with the node's client certificate.
+    fn try_etcdctl(&self, args: &[&str]) -> Output {
+        run(long_timeouts::etcdctl(mainstay_binary("etcdctl"))
+            .args(["--endpoints", &self.client_url])
+            .args(["--cacert", &self.pki_path("ca.crt")])
+            .args(["--cert", &self.pki_path("healthcheck-client.crt")])
+            .args(["--key", &self.pki_path("healthcheck-client.key")])
+            .args(args))
+    }
+
+    /// Retries an etcdctl command until it succeeds, and returns its output.
+    fn etcdctl(&self, args: &[&str]) -> String {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let output = self.try_etcdctl(args);
+            if output.status.success() {
+                return to_string_lossy(&output.stdout);
+            }
+
+            let stderr = to_string_lossy(&output.stderr);
+            assert!(Instant::now() < deadline, "{args:?}: {stderr}\n{}", self.kubelet.log("etcd"));
+        }
+    }
+
+    /// Writes a key, and returns the revision.
+    fn put(&self) -> i64 {
+        let fields = self.etcdctl(&["put", "counter", "1", "-w", "fields"]);
+        let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
+        revision.and_then(|number| number.parse().ok()).expect("a revision")
+    }
+
+    /// Replaces the manifest atomically, and waits until the restarted member responds.
+    fn replace_manifest(&self, manifest: &str) {
+        let old_pid = self.kubelet.pid("etcd");
+        let temp_path = self.root.join("etcd.yaml");
+        fs::write(&temp_path, manifest).expect("write the file");
+        fs::rename(temp_path, self.root.join(MANIFEST_PATH)).expect("write the manifest");
+
+        until("the member has restarted", || {
+            self.kubelet.pid("etcd").is_some_and(|pid| Some(pid) != old_pid)
+        });
+        self.etcdctl(&["alarm", "list"]);
+    }
+
+    /// Restores a snapshot, and returns the script's output.
+    fn restore(&self, snapshot: &Path) -> String {
+        let output = run(script_command("kubeadm-restore.sh", &self.root).arg(snapshot));
+        assert!(
+            output.status.success(),
+            "{}\n{}",
+            to_string_lossy(&output.stderr),
+            self.kubelet.log("etcd")
+        );
+        to_string_lossy(&output.stdout)
+    }
+}
+
+/// Key of a Kubernetes Secret, whose value is binary.
+const SECRET_KEY: &str = "/registry/secrets/kube-system/bootstrap";
+
+#[test]
+fn kubeadm_scripts_back_up_over_mutual_tls_and_restore_in_place() {
+    let directory = TestDirectory::new("kubeadm");
+    let node = KubeadmNode::new(directory.path());
+    node.etcdctl(&["put", SECRET_KEY, "k8s\u{1}v1 Secret password=opensesame"]);
+    node.etcdctl(&["put", "/registry/pods/default/web", "pod"]);
+    let snapshot = directory.path().join("etcd.db");
+    let backup_command = || script_command("kubeadm-backup.sh", &node.root);
+
+    // A backup with unusable credentials leaves no file.
+    let untrusted_pki = directory.path().join("strange");
+    write_certificates(&untrusted_pki, &["server"]);
+    let untrusted_path = |name: &str| untrusted_pki.join(name).display().to_string();
+    assert_rejected(
+        backup_command()
+            .args(["--cert", &untrusted_path("server.crt"), "--key", &untrusted_path("server.key")])
+            .arg(&snapshot)
+            .env("ETCDCTL_COMMAND_TIMEOUT", "1s"),
+        "no snapshot from",
+    );
+    assert_rejected(
+        backup_command().args(["--cacert", "/nowhere.crt"]).arg(&snapshot),
+        "/nowhere.crt cannot be read",
+    );
+    assert!(!snapshot.exists());
+
+    // A backup works both with the defaults and with explicit flags, but never overwrites a file.
+    let stdout = run_ok(backup_command().arg(&snapshot));
+    assert!(stdout.contains("Snapshot saved at") && stdout.contains("REVISION"), "{stdout}");
+    assert_rejected(backup_command().arg(&snapshot), "already exists");
+    let second_snapshot = directory.path().join("named.db");
+    run_ok(
+        backup_command()
+            .args(["--endpoint", &node.client_url, "--cacert", &node.pki_path("ca.crt")])
+            .args(["--cert", &node.pki_path("healthcheck-client.crt")])
+            .args(["--key", &node.pki_path("healthcheck-client.key")])
+            .arg(&second_snapshot),
+    );
+    let mode = fs::metadata(&second_snapshot).expect("the path exists").mode();
+    assert_eq!(mode & 0o77, 0, "a snapshot contains Secrets and must be private: {mode:o}");
+
+    // A restore undoes later changes, and keeps the data directory's owner and mode.
+    node.etcdctl(&["put", "later", "1"]);
+    node.etcdctl(&["del", SECRET_KEY]);
+    check_rejected_restores(&node, directory.path(), &snapshot);
+
+    let old_metadata = fs::metadata(node.root.join("var/lib/etcd")).expect("the path exists");
+    node.restore(&snapshot);
+    let new_metadata = fs::metadata(node.root.join("var/lib/etcd")).expect("the path exists");
+    assert_eq!(
+        (new_metadata.mode(), new_metadata.uid(), new_metadata.gid()),
+        (old_metadata.mode(), old_metadata.uid(), old_metadata.gid())
+    );
+
+    let listing = node.etcdctl(&["get", "/", "--prefix", "--keys-only"]);
+    let keys: Vec<&str> = listing.lines().filter(|line| !line.is_empty()).collect();
+    assert_eq!(keys, ["/registry/pods/default/web", SECRET_KEY]);
+    let secret = node.etcdctl(&["get", SECRET_KEY, "--print-value-only"]);
+    assert!(secret.contains("password=opensesame"), "{secret}");
+    assert_eq!(node.etcdctl(&["get", "later"]), "", "this key was written after the backup");
+    assert!(has_old_data(&node.root.join("var/lib/etcd")), "the old data is kept");
+}
+
+#[test]
+fn kubeadm_restore_never_reuses_revisions() {
+    let directory = TestDirectory::new("kubeadm-revisions");
+    let node = KubeadmNode::new(directory.path());
+    let [older_snapshot, newer_snapshot] =
+        ["older.db", "newer.db"].map(|name| directory.path().join(name));
+    let mut highest_revision = node.put();
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&older_snapshot));
+
+    for snapshot in [&older_snapshot, &older_snapshot, &newer_snapshot, &older_snapshot] {
+        node.restore(snapshot);
+        let first_revision = node.put();
+        assert!(first_revision > highest_revision, "{first_revision} after {highest_revision}");
+        if !newer_snapshot.exists() {
+            run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&newer_snapshot));
+        }
+        highest_revision = node.put();
+    }
+}
+
+/// Starts from the state that common restore tutorials leave: the manifest's `hostPath` points to
+/// a new directory, while the old member's data is still in kubeadm's directory.
+#[test]
+fn kubeadm_restore_resets_host_path_and_disarms_nospace() {
+    let directory = TestDirectory::new("kubeadm-host-path");
+    let node = KubeadmNode::new(directory.path());
+    node.put();
+
+    let original_manifest =
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists");
+    let edited_manifest = original_manifest
+        .replace(" path: /var/lib/etcd\n", " path: /var/lib/etcd-from-backup\n")
+        .replace("    - etcd\n", "    - etcd\n    - --quota-backend-bytes=1\n");
+    node.replace_manifest(&edited_manifest);
+    until("the quota raises an alarm", || {
+        node.try_etcdctl(&["put", "a", "b"]);
+        node.etcdctl(&["alarm", "list"]).contains("NOSPACE")
+    });
+
+    // A snapshot that is saved from inside the pod ends up in the data directory.
+    let snapshot = node.root.join("var/lib/etcd/etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+
+    let mut manual_restore = Command::new(mainstay_binary("etcdutl"));
+    manual_restore.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir");
+    let warnings =
+        to_string_lossy(&run(manual_restore.arg(directory.path().join("by-hand"))).stderr);
+    assert!(warnings.contains("warning: the snapshot has a NOSPACE alarm"), "{warnings}");
+    assert!(!warnings.contains("no member uses it yet"), "only a terminal gets advice: {warnings}");
+
+    let trailing_slash_manifest =
+        edited_manifest.replace("--data-dir=/var/lib/etcd", "--data-dir=/var/lib/etcd/");
+    node.replace_manifest(&trailing_slash_manifest.replace("    - --quota-backend-bytes=1\n", ""));
+    node.etcdctl(&["alarm", "disarm"]);
+    node.etcdctl(&["put", "later", "1"]);
+    let stdout = node.restore(&snapshot);
+    assert!(stdout.contains("NOSPACE alarm is dropped"), "{stdout}");
+    node.put();
+    assert_eq!(
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists"),
+        original_manifest
+    );
+    assert!(!node.root.join("var/lib/etcd-from-backup/member").exists());
+    assert!(snapshot.exists(), "the snapshot stays where it is");
+
+    run_ok(script_command("kubeadm-restore.sh", &node.root).arg("--undo"));
+    assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
+    assert!(node.root.join("var/lib/etcd-from-backup/member").exists());
+}
+
+#[test]
+fn kubeadm_restore_requires_data_dir_flag_if_manifest_uses_other_dir() {
+    let directory = TestDirectory::new("kubeadm-data-dir");
+    let node = KubeadmNode::new(directory.path());
+    node.etcdctl(&["put", "early", "1"]);
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+
+    let original_manifest =
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists");
+    let edited_manifest = original_manifest.replace("/var/lib/etcd\n", "/var/lib/etcd-backup\n");
+    node.replace_manifest(
+        &edited_manifest
+            .replace("--data-dir=/var/lib/etcd-backup", "--data-dir=/var/lib/etcd-backup/"),
+    );
+
+    let restore_command = || script_command("kubeadm-restore.sh", &node.root);
+    assert_rejected(restore_command().arg(&snapshot), "pass --data-dir");
+    run_ok(restore_command().args(["--data-dir", "/var/lib/etcd"]).arg(&snapshot));
+    assert_eq!(
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists"),
+        original_manifest
+    );
+    assert_eq!(node.etcdctl(&["get", "early"]), "early\n1\n");
+    assert!(has_old_data(&node.root.join("var/lib/etcd-backup")));
+}
+
+/// Checks that invalid restore commands fail and leave the node unchanged.
+fn check_rejected_restores(node: &KubeadmNode, directory: &Path, snapshot: &Path) {
+    let pid = node.kubelet.pid("etcd");
+    let manifest = fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists");
+    let restore_command = || script_command("kubeadm-restore.sh", &node.root);
+    assert_rejected(restore_command().arg("/nowhere.db"), "cannot read /nowhere.db");
+
+    let mut bytes = fs::read(snapshot).expect("read the file");
+    let offset = bytes.len() - 40;
+    bytes[offset] ^= 1;
+    let damaged_snapshot = directory.join("flipped.db");
+    fs::write(&damaged_snapshot, bytes).expect("write the file");
+    assert_rejected(restore_command().arg(&damaged_snapshot), "does not match its checksum");
+
+    for args in [&["--data-dir", "relative", "x"][..], &["--to", "/x", "x"], &["--what", "x"]] {
+        let output = run(restore_command().args(args));
+        assert_eq!(output.status.code(), Some(2), "{}", to_string_lossy(&output.stderr));
+    }
+
+    assert_eq!(fs::read_dir(node.root.join("var/lib")).expect("list the directory").count(), 1);
+    assert_eq!(
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists"),
+        manifest
+    );
+    assert_eq!(node.kubelet.pid("etcd"), pid);
+}
+
+#[test]
+fn kubeadm_restore_can_be_undone_if_member_does_not_start() {
+    let directory = TestDirectory::new("kubeadm-back");
+    let node = KubeadmNode::new(directory.path());
+    node.etcdctl(&["put", "early", "1"]);
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+    node.etcdctl(&["put", "later", "1"]);
+
+    // Without a kubelet, nothing starts the restored member.
+    let KubeadmNode { root, client_url, kubelet } = node;
+    drop(kubelet);
+    let output =
+        run(script_command("kubeadm-restore.sh", &root).args(["--patience", "1"]).arg(&snapshot));
+    let stderr = to_string_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+
+    assert!(stderr.contains("run: cluster-restore.sh --undo"), "{stderr}");
+
+    let kubelet = FakeKubelet::start(&root, &directory.path().join("second"));
+    let node = KubeadmNode { root, client_url, kubelet };
+    run_ok(script_command("cluster-restore.sh", &node.root).arg("--undo"));
+    assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build, which can kill itself")]
+fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
+    let directory = TestDirectory::new("kubeadm-undo");
+    let node = KubeadmNode::new(directory.path());
+    node.put();
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+    node.restore(&snapshot);
+
+    let command_with = |arg: &Path| {
+        let mut command = script_command("cluster-restore.sh", &node.root);
+        // A release cannot kill itself. The script runs the operator that is next to etcdctl.
+        command.env("ETCDCTL", development_binary("etcdctl"));
+        command.arg(arg);
+        command
+    };
+    check_undo_after_each_step(
+        directory.path(),
+        || command_with(&snapshot),
+        || command_with(Path::new("--undo")),
+        |args| node.etcdctl(args),
+    );
+}
+
+/// Returns the cluster ID in the output of `etcdctl -w fields`, in hexadecimal.
+pub(crate) fn read_cluster_id(fields: &str) -> String {
+    let id = fields.lines().find_map(|line| line.strip_prefix("\"ClusterID\" : "));
+    format!("{:x}", id.expect("the output has a header").parse::<u64>().expect("a number"))
+}
+
+#[test]
+fn undo_brings_back_keys_of_requested_cluster() {
+    let directory = TestDirectory::new("kubeadm-keys");
+    let node = KubeadmNode::new(directory.path());
+    node.put();
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+    let keys_path = node.root.join("etc/kubernetes/encryption/config.yaml");
+    fs::create_dir_all(keys_path.with_file_name("")).unwrap();
+
+    // Each cluster's keys are its ID.
+    let mut cluster_ids = Vec::new();
+    for is_replaced in [true, true, false] {
+        let cluster_id = read_cluster_id(&node.etcdctl(&["get", "key", "-w", "fields"]));
+        fs::write(&keys_path, &cluster_id).unwrap();
+        cluster_ids.push(cluster_id);
+        if is_replaced {
+            node.restore(&snapshot);
+        }
+    }
+
+    for cluster_id in cluster_ids {
+        run_ok(
+            script_command("cluster-restore.sh", &node.root).arg(format!("--undo={cluster_id}")),
+        );
+        assert_eq!(fs::read_to_string(&keys_path).unwrap(), cluster_id);
+    }
+}
+
+/// cron and Red Hat's `sudo` leave `/usr/local/bin` out of `PATH`.
+#[test]
+fn scripts_find_tools_next_to_them() {
+    let directory = TestDirectory::new("kubeadm-path");
+    let node = KubeadmNode::new(directory.path());
+    node.put();
+    let script = directory.path().join("kubeadm-backup.sh");
+    fs::write(&script, include_str!("../../../../../deploy/kubeadm-backup.sh")).unwrap();
+    let operator = mainstay_binary("mainstay-operator");
+    std::os::unix::fs::symlink(operator, directory.path().join("mainstay-operator")).unwrap();
+
+    let timeout = format!("{}s", TIMEOUT.as_secs());
+    let mut command = Command::new("/bin/sh");
+    command.env_clear().env("PATH", "/usr/bin:/bin");
+    command.env("ETCDCTL_DIAL_TIMEOUT", &timeout).env("ETCDCTL_COMMAND_TIMEOUT", &timeout);
+    run_ok(command.arg(script).arg("--root").arg(&node.root).arg(directory.path().join("etcd.db")));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn etcdutl_raises_revision_by_default_only_for_kubernetes_data_on_kubeadm_host() {
+    let directory = TestDirectory::new("kubeadm-bump");
+    let node = KubeadmNode::new(directory.path());
+    for (key, file) in [("other", "other.db"), ("/registry/pods/a", "kubernetes.db")] {
+        node.etcdctl(&["put", key, "1"]);
+        run_ok(script_command("kubeadm-backup.sh", &node.root).arg(directory.path().join(file)));
+    }
+
+    let two_members = "--initial-cluster=default=http://localhost:2380,b=http://b:2380";
+    for (index, (etc_dir, args, should_bump)) in [
+        ("node/etc", "kubernetes.db".to_owned(), true),
+        ("node/etc", "kubernetes.db --bump-revision 0".to_owned(), false),
+        ("node/etc", format!("kubernetes.db {two_members}"), false),
+        ("node/etc", "other.db".to_owned(), false),
+        ("node/var", "kubernetes.db".to_owned(), false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let script = format!(
+            "mount --bind {etc_dir} /etc && $0 snapshot restore {args} --data-dir {index} 2>&1"
+        );
+        let mut command = unshare_command(&["--mount"]);
+        command.args(["sh", "-c", &script]).arg(mainstay_binary("etcdutl"));
+        let output = run_ok(command.current_dir(directory.path()));
+        for text in ["bumping latest revision", "--bump-revision 0 turns this off"] {
+            assert_eq!(output.contains(text), should_bump, "{etc_dir}, {args}: {output}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! A cluster under load changes its implementation or its version, one member at a time.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mainstay_end_to_end::cluster::{ClusterSpec, scenarios};
+use mainstay_end_to_end::load::Rule;
+use mainstay_end_to_end::{
+    EtcdKind, TestDirectory, UpstreamVersion, long_timeouts, mainstay_binary,
+};
+use mainstay_testing::{gate_or_soak, until};
+
+/// The commit or tag from which a rolling upgrade must work. Updated with each release.
+///
+/// This is 0.2.0, which has no tag.
+const PREVIOUS_RELEASE: &str = "b4e2504b";
+
+fn check_rolling_replacement(version: UpstreamVersion) {
+    let write_count = gate_or_soak(100, 150);
+    let report = scenarios::run_rolling_swap(version, 1, 3, write_count);
+    eprintln!("{report:#?}");
+}
+
+#[test]
+#[ignore = "needs upstream etcd"]
+fn rolling_replacement_from_upstream_to_mainstay_and_back_keeps_data() {
+    check_rolling_replacement(UpstreamVersion::from_env());
+}
+
+#[test]
+#[ignore = "needs upstream etcd"]
+fn rolling_replacement_from_etcd_3_5_to_mainstay_and_back_keeps_data() {
+    check_rolling_replacement(UpstreamVersion::V3516);
+}
+
+/// Checks the upgrade guarantee of docs/reference/stability.md. Both versions write to the same
+/// archive.
+#[test]
+#[ignore = "soak: builds an earlier commit"]
+fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
+    let previous_binary = build_previous_release();
+    let directory = TestDirectory::new("earlier");
+    let url = format!("file://{}/archive", directory.path().display());
+    let spec = ClusterSpec::new("earlier", &[EtcdKind::Mainstay; 3]).with_short_logs();
+    let spec = ClusterSpec {
+        binary: Some(previous_binary.clone()),
+        ..spec.flag(&format!("--archive-url={url}"))
+    };
+    let mut cluster = spec.start();
+    let load = cluster.start_load(1, true);
+
+    for binary in [mainstay_binary("etcd"), previous_binary] {
+        for member in 0..3 {
+            cluster.wait_for_writes(&load, 150);
+            load.allow_failures(member);
+            cluster.stop(member);
+            // Write until the log is compacted past this member, so that it needs a snapshot.
+            cluster.wait_for_writes(&load, 250);
+            cluster.nodes[member].binary = Some(binary.clone());
+            cluster.restart(member);
+            load.forbid_failures(member);
+            cluster.move_leader(member);
+            cluster.wait_for_writes_via(&load, member, 150);
+        }
+    }
+
+    // 0.2.0 sends chunks of history under headers that are ahead of them.
+    load.exempt_from(Rule::HeadersMatchEvents);
+    let report = cluster.verify_load(&load).expect("the history is consistent");
+    eprintln!("{report:#?}");
+    let revision = cluster.check_equal_hashes().to_string();
+    until("the archive restores the last revision", || {
+        let mut export_command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
+        export_command.args(["archive", "export", &url, "--to-revision", &revision]);
+        export_command
+            .arg(directory.path().join("last.db"))
+            .output()
+            .expect("the command runs")
+            .status
+            .success()
+    });
+    eprintln!("{} writes survived the upgrade and the downgrade", report.acknowledged);
+}
+
+/// Builds `etcd` from the history of this repository, in a directory that later runs reuse.
+pub(super) fn build_previous_release() -> PathBuf {
+    let source_dir =
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("mainstay-{PREVIOUS_RELEASE}"));
+    let script = r#"mkdir -p "$1"; git archive "$0" | tar -xC "$1"; cd "$1"
+                    cargo build --locked --quiet --package mainstay-etcd --target-dir target"#;
+    let mut build = Command::new("bash");
+    build.args(["-eo", "pipefail", "-c", script, PREVIOUS_RELEASE]).arg(&source_dir);
+    let status = build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")).status();
+    assert!(status.expect("bash runs").success(), "{PREVIOUS_RELEASE} does not build");
+    source_dir.join("target/debug/etcd")
+}

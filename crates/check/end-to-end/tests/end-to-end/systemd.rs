@@ -1,0 +1,369 @@
+//! Tests `mainstay-operator systemd-restore` and `deploy/etcd-processes.sh` with a fake systemd
+//! that runs Debian's unit. `.ci/hosts` covers the real systemd.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mainstay_end_to_end::{
+    TestDirectory, development_binary, free_ports, mainstay_binary, write_executable_script,
+};
+use mainstay_testing::{MemberPorts, until};
+
+use crate::archive::post_json;
+use crate::kubeadm::{
+    assert_rejected, check_undo_after_each_step, read_cluster_id, run, run_ok, to_string_lossy,
+};
+use crate::long_timeouts;
+
+/// Prints the properties of Debian's unit as systemd 257 does, and starts or stops its process.
+/// `UNIT.properties` overrides properties, and `before-start` is a hook.
+const FAKE_SYSTEMCTL: &str = r#"#!/bin/bash
+set -eu
+cd "$(dirname "$0")"
+has_exited() { [ ! -e "/proc/$1" ] || grep -qs '^State:.Z' "/proc/$1/status"; }
+variables="DAEMON_ARGS= ETCD_NAME=host ETCD_DATA_DIR=$PWD/default"
+case $1 in
+  show)
+    [ ! -f "$2.properties" ] || cat "$2.properties"
+    [ "$2" = etcd ] || exec echo LoadState=not-found
+    echo LoadState=loaded
+    echo "ExecStart={ path=etcd ; argv[]=$(command -v etcd) \$DAEMON_ARGS ; ignore_errors=no }"
+    echo "Environment=$variables"
+    echo "EnvironmentFiles=$PWD/environment (ignore_errors=yes)" ;;
+  stop)
+    [ -f pid ] || exit 0
+    kill "$(cat pid)" || true
+    until has_exited "$(cat pid)"; do sleep 0.02; done
+    rm pid ;;
+  start)
+    set -a
+    export $variables
+    . ./environment
+    [ ! -f before-start ] || . ./before-start
+    [ ! -f pid ] || has_exited "$(cat pid)" || exit 0
+    etcd $DAEMON_ARGS >>log 2>&1 </dev/null &
+    echo $! >pid
+    until etcdctl --endpoints="$ETCD_ADVERTISE_CLIENT_URLS" endpoint health &>/dev/null; do
+      ! has_exited $! || exit 1
+      sleep 0.1
+    done ;;
+esac
+"#;
+
+/// Runs a command with the given variables and environment files, and expands `$DAEMON_ARGS`.
+const FAKE_SYSTEMD_RUN: &str = r#"#!/bin/bash
+set -eua
+until [ "$1" = -- ]; do
+  case $1 in
+    --setenv=*) export "${1#*=}" ;;
+    --property=EnvironmentFile=-*) . "${1#*=-}" ;;
+  esac
+  shift
+done
+exec ${@/'$DAEMON_ARGS'/$DAEMON_ARGS}
+"#;
+
+/// A simulated host whose environment file overrides the unit's member name and data directory.
+struct SystemdHost {
+    root: PathBuf,
+    client_url: String,
+}
+
+impl Drop for SystemdHost {
+    fn drop(&mut self) {
+        let _ = self.command("systemctl").args(["stop", "etcd"]).status();
+    }
+}
+
+impl SystemdHost {
+    fn new(directory: &Path, name: &str) -> SystemdHost {
+        let MemberPorts { client: client_port, peer: peer_port } = free_ports();
+        let client_url = format!("http://127.0.0.1:{client_port}");
+        let peer_url = format!("http://127.0.0.1:{peer_port}");
+        let root = directory.join(name);
+        let environment = format!(
+            "ETCD_LISTEN_CLIENT_URLS={client_url}\nETCD_ADVERTISE_CLIENT_URLS={client_url}\n\
+             ETCD_LISTEN_PEER_URLS={peer_url}\nETCD_INITIAL_ADVERTISE_PEER_URLS={peer_url}\n\
+             ETCD_NAME=node-1\nETCD_DATA_DIR={}/data\n",
+            root.display()
+        );
+        fs::create_dir_all(root.join("default")).expect("create the directory");
+        let host = SystemdHost { root, client_url };
+        host.write_file("environment", &environment);
+
+        for (name, script) in [("systemctl", FAKE_SYSTEMCTL), ("systemd-run", FAKE_SYSTEMD_RUN)] {
+            let path = write_executable_script(&host.root.join(name), script);
+            // A child forked by another test may still hold the file open for writing (`ETXTBSY`).
+            until("the script can be executed", || Command::new(&path).arg("--").output().is_ok());
+        }
+        run_ok(host.command("systemctl").args(["start", "etcd"]));
+        host
+    }
+
+    /// Starts a host whose key has the value `saved` in `backup.db`, and `later` in the member.
+    fn with_backup(directory: &Path) -> SystemdHost {
+        let host = SystemdHost::new(directory, "host");
+        host.etcdctl(&["put", "key", "saved"]);
+        host.etcdctl(&["snapshot", "save", "backup.db"]);
+        host.etcdctl(&["put", "key", "later"]);
+        host
+    }
+
+    fn write_file(&self, name: &str, text: &str) {
+        fs::write(self.root.join(name), text).expect("write the file");
+    }
+
+    fn pid(&self) -> String {
+        fs::read_to_string(self.root.join("pid")).expect("the member is running").trim().to_owned()
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let binary_dir = mainstay_binary("etcd").with_file_name("");
+        let search_path = format!("{}:{}:/usr/bin:/bin", self.root.display(), binary_dir.display());
+        let mut command = Command::new(program);
+        command.env("PATH", search_path).current_dir(&self.root);
+        command
+    }
+
+    fn restore_command(&self) -> Command {
+        let mut command = self.command("mainstay-operator");
+        command.args(["systemd-restore", "backup.db"]);
+        command
+    }
+
+    fn undo_command(&self) -> Command {
+        let mut command = self.command("mainstay-operator");
+        command.args(["systemd-restore", "--undo"]);
+        command
+    }
+
+    fn etcdctl(&self, args: &[&str]) -> String {
+        let mut command = long_timeouts::etcdctl(mainstay_binary("etcdctl"));
+        run_ok(command.current_dir(&self.root).args(["--endpoints", &self.client_url]).args(args))
+    }
+}
+
+#[test]
+fn restore_with_debian_unit_uses_name_and_data_dir_from_environment_file() {
+    let directory = TestDirectory::new("systemd-restore");
+    let host = SystemdHost::with_backup(directory.path());
+
+    run_ok(&mut host.restore_command());
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nsaved\n");
+    assert!(host.etcdctl(&["member", "list"]).contains("node-1"));
+    let fields = host.etcdctl(&["get", "key", "-w", "fields"]);
+    let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
+    assert_eq!(revision.map(str::len), Some(14), "the revision comes from the clock: {fields}");
+
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    fs::remove_dir_all(host.root.join("data/member")).expect("remove the directory");
+    run_ok(&mut host.restore_command());
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nsaved\n");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn restore_by_root_keeps_owner_of_data_dir() {
+    let directory = TestDirectory::new("systemd-owner");
+    let host = SystemdHost::with_backup(directory.path());
+
+    // A manual restore leaves `member` to root, in a directory of etcd's user.
+    for (dir_owner, member_owner) in [(0, 4242), (4242, 0)] {
+        for (path, owner) in [("data", dir_owner), ("data/member", member_owner)] {
+            chown(host.root.join(path), Some(owner), Some(owner)).expect("the test runs as root");
+        }
+        run_ok(&mut host.restore_command());
+        assert_eq!(host.etcdctl(&["get", "key"]), "key\nsaved\n");
+        let metadata = fs::metadata(host.root.join("data/member/snap/db")).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (4242, 4242));
+    }
+}
+
+#[test]
+fn restore_with_unusable_unit_or_snapshot_stops_nothing() {
+    let directory = TestDirectory::new("systemd-refusals");
+    let host = SystemdHost::with_backup(directory.path());
+    let pid = host.pid();
+
+    assert_rejected(host.restore_command().args(["--unit", "other"]), "not-found");
+    for (file, text, reason) in [
+        ("etcd-supervised.properties", "UnitFileState=enabled", "cluster restore"),
+        ("etcd.properties", "NeedDaemonReload=yes", "daemon-reload"),
+        ("etcd.properties", "RootDirectory=/jail", "RootDirectory"),
+        ("etcd.properties", "ExecStart={ ; argv[]=docker run etcd ; }", "not start etcd directly"),
+        ("etcd.properties", "Environment=DAEMON_ARGS=--wal-dir=/wal", "its old log in /wal"),
+        ("etcd.properties", "Environment=DAEMON_ARGS=--auth-token=none", "accept failed-trial"),
+        ("backup.db", "damaged", "cannot restore backup.db"),
+    ] {
+        host.write_file(file, &format!("{text}\n"));
+        assert_rejected(&mut host.restore_command(), reason);
+        host.write_file(file, "");
+    }
+
+    assert_eq!(host.pid(), pid);
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
+    assert!(!host.root.join("data/staging").exists());
+}
+
+#[test]
+fn restore_that_member_does_not_serve_fails_and_can_be_undone() {
+    let directory = TestDirectory::new("systemd-rollback");
+    let host = SystemdHost::with_backup(directory.path());
+
+    for (hook, reason) in
+        [("exit 1", "cannot start etcd"), ("ETCD_DATA_DIR=default", "does not serve")]
+    {
+        host.write_file("before-start", hook);
+        let output = run(host.restore_command().arg("--timeout=10s"));
+        let stderr = to_string_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && stderr.contains(reason), "{stderr}");
+
+        host.write_file("before-start", "");
+        assert!(stderr.contains("run: mainstay-operator systemd-restore --undo"), "{stderr}");
+        run_ok(&mut host.undo_command());
+        assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
+    }
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs a debug build, which can kill itself")]
+fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
+    let directory = TestDirectory::new("systemd-undo");
+    let host = SystemdHost::with_backup(directory.path());
+    run_ok(&mut host.restore_command());
+
+    // A release cannot kill itself. The host's root comes first in its search path.
+    let operator = development_binary("mainstay-operator");
+    std::os::unix::fs::symlink(operator, host.root.join("mainstay-operator")).unwrap();
+
+    check_undo_after_each_step(
+        directory.path(),
+        || host.restore_command(),
+        || host.undo_command(),
+        |args| host.etcdctl(args),
+    );
+}
+
+#[test]
+fn undo_returns_to_cluster_that_served_after_its_restore_had_failed() {
+    let directory = TestDirectory::new("systemd-unfinished");
+    let host = SystemdHost::with_backup(directory.path());
+    host.write_file("before-start", "exit 1");
+    assert!(!run(&mut host.restore_command()).status.success());
+    host.write_file("before-start", "");
+
+    run_ok(host.command("systemctl").args(["start", "etcd"]));
+    host.etcdctl(&["put", "key", "second backup"]);
+    host.etcdctl(&["snapshot", "save", "backup.db"]);
+    host.etcdctl(&["put", "key", "newest"]);
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+
+    run_ok(&mut host.restore_command());
+    run_ok(&mut host.undo_command());
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nnewest\n");
+}
+
+#[test]
+fn needless_undo_lists_other_data_and_checks_member() {
+    let directory = TestDirectory::new("systemd-needless");
+    let host = SystemdHost::with_backup(directory.path());
+    run_ok(&mut host.restore_command());
+    run_ok(&mut host.undo_command());
+
+    let stdout = run_ok(&mut host.undo_command());
+    assert!(stdout.contains("nothing to undo") && stdout.contains("--undo="), "{stdout}");
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    let stderr = to_string_lossy(&run(&mut host.undo_command()).stderr);
+    assert!(stderr.contains("does not serve"), "{stderr}");
+}
+
+#[test]
+fn undo_replaces_empty_member_with_same_ids() {
+    let directory = TestDirectory::new("systemd-same-ids");
+    let host = SystemdHost::with_backup(directory.path());
+    let cluster_id = read_cluster_id(&host.etcdctl(&["get", "key", "-w", "fields"]));
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    run_ok(host.command("mainstay-operator").args(["set-data-aside", "data"]));
+    run_ok(host.command("systemctl").args(["start", "etcd"]));
+
+    let undo_flag = format!("--undo={cluster_id}");
+    run_ok(host.command("mainstay-operator").args(["systemd-restore", &undo_flag]));
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
+}
+
+#[test]
+fn restore_works_with_host_whitelist() {
+    let directory = TestDirectory::new("systemd-whitelist");
+    let host = SystemdHost::with_backup(directory.path());
+    host.write_file("etcd.properties", "Environment=DAEMON_ARGS=--host-whitelist=127.0.0.1\n");
+    run_ok(&mut host.restore_command());
+}
+
+#[test]
+fn restore_shows_facts_and_applies_alarm_policy() {
+    let directory = TestDirectory::new("systemd-alarms");
+    let host = SystemdHost::with_backup(directory.path());
+    let save_during_alarm = |alarm: &str| {
+        let request = format!(r#"{{"action": "ACTIVATE", "alarm": "{alarm}", "memberID": 1}}"#);
+        let address = host.client_url.trim_start_matches("http://");
+        post_json(address, "/v3/maintenance/alarm", &request);
+        host.etcdctl(&["snapshot", "save", "backup.db"]);
+        host.etcdctl(&["alarm", "disarm"]);
+        host.etcdctl(&["put", "other", "later"]);
+    };
+
+    save_during_alarm("NOSPACE");
+    let stdout = run_ok(&mut host.restore_command());
+    let rows: Vec<Vec<&str>> =
+        stdout.lines().map(|line| line.split_whitespace().collect()).collect();
+    for row in [["Revision", "3", "4"], ["Keys", "1", "2"], ["Members", "node-1", "node-1"]] {
+        assert!(rows.contains(&row.to_vec()), "{stdout}");
+    }
+    assert!(stdout.contains("NOSPACE alarm is dropped"), "{stdout}");
+    host.etcdctl(&["put", "key", "writable"]);
+
+    save_during_alarm("CORRUPT");
+    assert_rejected(host.restore_command().arg("--yes"), "pass --accept corrupt-alarm");
+    let stdout = run_ok(host.restore_command().args(["--accept", "corrupt-alarm"]));
+    let key_row = stdout.lines().find(|line| line.contains("Keys")).unwrap();
+    assert_eq!(Vec::from_iter(key_row.split_whitespace()), ["Keys", "1", "2"], "{stdout}");
+    host.etcdctl(&["put", "key", "writable"]);
+}
+
+#[test]
+fn restore_of_bare_database_needs_request() {
+    let directory = TestDirectory::new("systemd-bare");
+    let host = SystemdHost::with_backup(directory.path());
+    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    fs::copy(host.root.join("data/member/snap/db"), host.root.join("backup.db")).unwrap();
+
+    assert_rejected(&mut host.restore_command(), "pass --accept no-checksum");
+    run_ok(host.restore_command().args(["--accept", "no-checksum"]));
+    assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
+}
+
+#[test]
+fn process_listing_script_filters_by_listen_url() {
+    let directory = TestDirectory::new("processes");
+    let hosts = [SystemdHost::new(directory.path(), "a"), SystemdHost::new(directory.path(), "b")];
+    let list_processes = |args: &[&str]| {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/etcd-processes.sh");
+        run(Command::new("bash").arg(path).args(args))
+    };
+
+    let full_listing = to_string_lossy(&list_processes(&[]).stdout);
+    for host in &hosts {
+        let output = list_processes(&[&host.client_url]);
+        let row = to_string_lossy(&output.stdout);
+        assert!(output.status.success(), "{}", to_string_lossy(&output.stderr));
+
+        let fields: Vec<&str> = row.trim_end().split('\t').collect();
+        let data_dir = host.root.join("data").display().to_string();
+        assert_eq!(fields[..3], [host.pid().as_str(), &host.client_url, &data_dir], "{row}");
+        assert!(full_listing.contains(&row), "{full_listing}");
+    }
+
+    assert_eq!(list_processes(&["http://127.0.0.1:1"]).status.code(), Some(1));
+}

@@ -1,3 +1,0 @@
-module mainstay.example/interop/certificates
-
-go 1.26
