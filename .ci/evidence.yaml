@@ -167,10 +167,10 @@ sections:
         needs: [Go]
         work: {operations: '^(\d+) operations over'}
       - name: upgrade
-        claim: A cluster upgrades from Mainstay 0.1.0 and back under load
+        claim: A cluster upgrades from Mainstay 0.2.0 and back under load
         command: .ci/shipped .ci/test soak --test end-to-end between_mainstay_releases --no-capture
         needs: *tools
-        work: {writes: '(\d+) writes survived'}
+        work: {writes: '(\d+) writes survived the upgrade from 0\.2\.0 '}
       - name: mixed-3.7
         claim: Members and data directories are interchangeable with etcd 3.7
         command: ".ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases"

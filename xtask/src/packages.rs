@@ -231,8 +231,8 @@ fn lock_profile(target_dir: &Path, profile: &str) -> anyhow::Result<fs::File> {
 }
 
 /// Returns the etcd version that Mainstay is compatible with, followed by Mainstay's own version.
-fn package_version(separator: &str) -> String {
-    format!("{ETCD_VERSION}{separator}mainstay{}", env!("CARGO_PKG_VERSION"))
+fn package_version() -> String {
+    format!("{ETCD_VERSION}-mainstay{}", env!("CARGO_PKG_VERSION"))
 }
 
 /// Returns Cargo's target directory, assuming that xtask runs from `target/PROFILE`.

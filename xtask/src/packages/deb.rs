@@ -12,9 +12,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use mainstay_types::ETCD_VERSION;
+
 use super::binaries::add_scripts_and_links;
 use super::staging::{StagingDir, checksum_file, gzip, io_error, run_tool};
-use super::{ArchBuild, BINARIES, man_pages, package_version};
+use super::{ArchBuild, BINARIES, man_pages};
 
 /// The scripts in `deploy/debian` that dpkg runs on installation and removal.
 const MAINTAINER_SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
@@ -90,8 +92,7 @@ pub(super) fn build_package(build: &ArchBuild, package: DebPackage) -> anyhow::R
         }
     }
 
-    let name =
-        format!("{}_{}_{}.deb", package.name(), package_version("+"), build.arch.debian_name());
+    let name = format!("{}_{}_{}.deb", package.name(), debian_version(), build.arch.debian_name());
     let path = build.output_dir.join(name);
     let mut dpkg = Command::new("dpkg-deb");
     dpkg.env("SOURCE_DATE_EPOCH", build.mtime_secs.to_string());
@@ -100,6 +101,14 @@ pub(super) fn build_package(build: &ArchBuild, package: DebPackage) -> anyhow::R
 
     fs::remove_dir_all(&work_dir).map_err(|e| io_error(&work_dir, &e))?;
     Ok(path)
+}
+
+/// Returns the version of the packages, such as `3.7.5+mainstay0.3.0~dev`.
+///
+/// dpkg sorts `~dev` before the release, but would take `-dev` for a later revision of it.
+fn debian_version() -> String {
+    let mainstay_version = env!("CARGO_PKG_VERSION").replace('-', "~");
+    format!("{ETCD_VERSION}+mainstay{mainstay_version}")
 }
 
 /// Adds the copyright file and changelog that Debian requires in every package.
@@ -122,7 +131,7 @@ fn add_documentation(
     let changelog_entry = format!(
         "mainstay ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
          -- {MAINTAINER}  {}\n",
-        package_version("+"),
+        debian_version(),
         build.format_mtime("%a, %d %b %Y %T %z")?,
     );
     staging.write(&format!("{doc_dir}/changelog"), changelog_entry.as_bytes(), 0o644)?;
@@ -170,7 +179,7 @@ fn take_file_inventory(root: &Path) -> anyhow::Result<FileInventory> {
 /// Returns the contents of `DEBIAN/control`.
 fn render_control_file(build: &ArchBuild, package: DebPackage, total_bytes: u64) -> String {
     let name = package.name();
-    let version = package_version("+");
+    let version = debian_version();
     let arch = build.arch.debian_name();
     let size_kib = total_bytes.div_ceil(1024);
 

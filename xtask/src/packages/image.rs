@@ -39,7 +39,7 @@ pub(super) fn write_image(
     let output_dir = &builds[0].output_dir;
     let mtime_secs = builds[0].mtime_secs;
     let work_dir = output_dir.join("image");
-    let image_name = format!("{repository}/etcd:{}", package_version("-"));
+    let image_name = format!("{repository}/etcd:{}", package_version());
     let blobs = StagingDir::new(work_dir.join("blobs"))?;
 
     let mut manifests = Vec::new();
@@ -77,7 +77,7 @@ pub(super) fn write_image(
     let mut image = add_json_blob(&blobs, &image_index(&manifests))?.descriptor("index.v1+json");
     image["annotations"] = json!({
         "io.containerd.image.name": image_name,
-        "org.opencontainers.image.ref.name": package_version("-"),
+        "org.opencontainers.image.ref.name": package_version(),
     });
     for (file, value) in [
         ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
@@ -87,7 +87,7 @@ pub(super) fn write_image(
         blobs.write(file, value.to_string().as_bytes(), 0o644)?;
     }
 
-    let path = output_dir.join(format!("etcd-{}-image.tar", package_version("-")));
+    let path = output_dir.join(format!("etcd-{}-image.tar", package_version()));
     blobs.pack(&path, mtime_secs)?;
     fs::remove_dir_all(&work_dir).map_err(|e| io_error(&work_dir, &e))?;
     eprintln!("{image_name}");
@@ -215,7 +215,7 @@ fn add_platform(
             "ExposedPorts": { "2379/tcp": {}, "2380/tcp": {} },
             "Labels": {
                 "org.opencontainers.image.title": "etcd (Mainstay)",
-                "org.opencontainers.image.version": package_version("-"),
+                "org.opencontainers.image.version": package_version(),
                 "org.opencontainers.image.licenses": env!("CARGO_PKG_LICENSE"),
             },
         },

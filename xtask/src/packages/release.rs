@@ -40,7 +40,7 @@ pub(super) fn write_release(
         artifacts.push(deb::build_package(build, deb::DebPackage::Client)?);
 
         let sbom_path = build.output_dir.join(format!("{name}.cdx.json"));
-        let sbom = build.dependencies.to_cyclonedx(&package_version("-"));
+        let sbom = build.dependencies.to_cyclonedx(&package_version());
         fs::write(&sbom_path, sbom).map_err(|e| io_error(&sbom_path, &e))?;
         artifacts.push(sbom_path);
     }

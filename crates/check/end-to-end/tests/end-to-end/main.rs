@@ -51,6 +51,7 @@ mod online_defrag;
 mod openshift;
 mod packages;
 mod peer_listener;
+mod previous_release;
 mod protobuf_schema;
 mod python_client;
 mod raft_oracle;

@@ -14,8 +14,11 @@ use super::{
     ArchiveFixture, current_revision, grant_lease, list_files, parse_json, restore_flags,
     run_command, run_etcdctl,
 };
+use crate::previous_release::PREVIOUS_RELEASE;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// A build between releases has a version like `0.3.0-dev`, and stores no files.
+const IS_RELEASE: bool = env!("CARGO_PKG_VERSION_PRE").is_empty();
 /// Credentials of a non-root user. Logging in also verifies the stored password hash.
 const READER_CREDENTIALS: &str = "--user=reader:secret";
 const ROOT_CREDENTIALS: &str = "--user=root:secret";
@@ -27,9 +30,10 @@ fn releases_dir() -> PathBuf {
 #[test]
 fn data_files_of_every_release_can_be_opened() {
     let releases = list_files(&releases_dir());
+    let newest_release = if IS_RELEASE { VERSION } else { PREVIOUS_RELEASE.version };
     assert!(
-        releases.contains(&releases_dir().join(format!("{VERSION}.tar.gz"))),
-        "release {VERSION} has no files yet: see docs/development/releasing.md"
+        releases.contains(&releases_dir().join(format!("{newest_release}.tar.gz"))),
+        "release {newest_release} has no files yet: see docs/development/releasing.md"
     );
 
     for release in &releases {
@@ -38,7 +42,7 @@ fn data_files_of_every_release_can_be_opened() {
     eprintln!("opened the files of {} releases", releases.len());
 }
 
-/// With `UPDATE=1`, also saves the files as test data, unless this version already has some.
+/// With `UPDATE=1`, also saves the files as test data, if this is a release that has none yet.
 #[test]
 #[ignore = "soak: waits for the archive to merge log objects"]
 fn soak_data_files_of_current_build_can_be_opened() {
@@ -64,7 +68,7 @@ fn soak_data_files_of_current_build_can_be_opened() {
     assert_release_files_are_readable(&staging_area.path("files.tar.gz"));
 
     let release_path = releases_dir().join(format!("{VERSION}.tar.gz"));
-    if std::env::var_os("UPDATE").is_some() && !release_path.exists() {
+    if std::env::var_os("UPDATE").is_some() && IS_RELEASE && !release_path.exists() {
         fs::create_dir_all(releases_dir()).expect("the directory is accessible");
         fs::copy(staging_area.path("files.tar.gz"), release_path).expect("the copy succeeds");
     }

@@ -15,7 +15,7 @@ use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::http2::MAGIC;
 
-use super::rolling::build_previous_release;
+use crate::previous_release::RELEASE_0_2_0;
 
 /// Maximum growth of a member's memory in kilobytes: three times the largest message sent here.
 /// The message is buffered both in chunks and reassembled, and the allocator may not return that
@@ -404,6 +404,6 @@ fn upstream_member_drops_proposal_that_is_bound_to_its_former_term() {
 
 #[test]
 #[ignore = "soak: builds an earlier commit"]
-fn soak_previous_release_drops_proposal_that_is_bound_to_its_former_term() {
-    check_former_leader_drops_bound_proposal(EtcdKind::Mainstay, Some(build_previous_release()));
+fn soak_release_0_2_0_drops_proposal_that_is_bound_to_its_former_term() {
+    check_former_leader_drops_bound_proposal(EtcdKind::Mainstay, Some(RELEASE_0_2_0.build_etcd()));
 }

@@ -1,8 +1,5 @@
 //! A cluster under load changes its implementation or its version, one member at a time.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
 use mainstay_end_to_end::cluster::{ClusterSpec, scenarios};
 use mainstay_end_to_end::load::Rule;
 use mainstay_end_to_end::{
@@ -10,10 +7,7 @@ use mainstay_end_to_end::{
 };
 use mainstay_testing::{gate_or_soak, until};
 
-/// The commit or tag from which a rolling upgrade must work. Updated with each release.
-///
-/// This is 0.2.0, which has no tag.
-const PREVIOUS_RELEASE: &str = "b4e2504b";
+use crate::previous_release::PREVIOUS_RELEASE;
 
 fn check_rolling_replacement(version: UpstreamVersion) {
     let write_count = gate_or_soak(100, 150);
@@ -38,7 +32,7 @@ fn rolling_replacement_from_etcd_3_5_to_mainstay_and_back_keeps_data() {
 #[test]
 #[ignore = "soak: builds an earlier commit"]
 fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
-    let previous_binary = build_previous_release();
+    let previous_binary = PREVIOUS_RELEASE.build_etcd();
     let directory = TestDirectory::new("earlier");
     let url = format!("file://{}/archive", directory.path().display());
     let spec = ClusterSpec::new("earlier", &[EtcdKind::Mainstay; 3]).with_short_logs();
@@ -79,18 +73,8 @@ fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
             .status
             .success()
     });
-    eprintln!("{} writes survived the upgrade and the downgrade", report.acknowledged);
-}
-
-/// Builds `etcd` from the history of this repository, in a directory that later runs reuse.
-pub(super) fn build_previous_release() -> PathBuf {
-    let source_dir =
-        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("mainstay-{PREVIOUS_RELEASE}"));
-    let script = r#"mkdir -p "$1"; git archive "$0" | tar -xC "$1"; cd "$1"
-                    cargo build --locked --quiet --package mainstay-etcd --target-dir target"#;
-    let mut build = Command::new("bash");
-    build.args(["-eo", "pipefail", "-c", script, PREVIOUS_RELEASE]).arg(&source_dir);
-    let status = build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")).status();
-    assert!(status.expect("bash runs").success(), "{PREVIOUS_RELEASE} does not build");
-    source_dir.join("target/debug/etcd")
+    eprintln!(
+        "{} writes survived the upgrade from {} and back",
+        report.acknowledged, PREVIOUS_RELEASE.version
+    );
 }

@@ -1,0 +1,38 @@
+//! The release from which this build must be able to upgrade (docs/reference/stability.md).
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Updated after each release, as docs/development/releasing.md describes.
+pub(crate) const PREVIOUS_RELEASE: Release = RELEASE_0_2_0;
+/// The last release that ignores the terms of proposals. It has no tag.
+pub(crate) const RELEASE_0_2_0: Release = Release { version: "0.2.0", commit: "b4e2504b" };
+
+/// A release of Mainstay.
+pub(crate) struct Release {
+    pub(crate) version: &'static str,
+    /// Its hash or tag in this repository.
+    commit: &'static str,
+}
+
+impl Release {
+    /// Builds `etcd` from the history of this repository, in a directory that later runs reuse.
+    /// Checks that the binary reports the version of this release.
+    pub(crate) fn build_etcd(&self) -> PathBuf {
+        let commit = self.commit;
+        let source_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("mainstay-{commit}"));
+        let script = r#"mkdir -p "$1"; git archive "$0" | tar -xC "$1"; cd "$1"
+                    cargo build --locked --quiet --package mainstay-etcd --target-dir target"#;
+        let mut build = Command::new("bash");
+        build.args(["-eo", "pipefail", "-c", script, commit]).arg(&source_dir);
+        build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.."));
+        assert!(build.status().expect("bash runs").success(), "{commit} does not build");
+
+        let binary = source_dir.join("target/debug/etcd");
+        let output = Command::new(&binary).arg("--version").output().expect("etcd runs");
+        let versions = String::from_utf8_lossy(&output.stdout);
+        let expected_line = format!("Mainstay Version: {}", self.version);
+        assert!(versions.lines().any(|line| line == expected_line), "{commit} is:\n{versions}");
+        binary
+    }
+}
