@@ -1,54 +1,54 @@
-# Checks every push and pull request. The kubeadm host of `.ci/run` is not included, because it
-# needs cgroup v1, which hosted runners lack.
+# Runs the stages that `.ci/run` selects for a push or pull request, and all of them once a week.
+# The jobs after `stages` need machines that `.ci/run` cannot provide.
 name: CI
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "0 3 * * 5"
 permissions:
   contents: read
 concurrency:
-  group: ci-${{ github.ref }}
-  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+  # A push must not replace a waiting one, whose files may select other stages.
+  group: ci-${{ github.event.pull_request.number || github.run_id }}
+  cancel-in-progress: true
 defaults:
   run:
     shell: bash
 env:
   CARGO_INCREMENTAL: "0"
 jobs:
-  static-checks:
+  select-stages:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 10
+    outputs:
+      stages: ${{ steps.select.outputs.stages }}
     steps:
       - uses: actions/checkout@v5
-      - uses: ./.github/actions/setup
-      - run: bash .ci/lint
-      - run: bash .ci/xtask verify
-      # A build of the workspace enables all of the library's features.
-      - run: cargo clippy --locked -p mainstay-embed -- -D warnings
-      - run: bash .ci/deny
+        with:
+          fetch-depth: 0
+      # The stages that are left out appear in the summary of the run.
+      - id: select
         env:
-          MAINSTAY_REQUIRE_DENY: "1"
+          MAINSTAY_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+          IS_WEEKLY: ${{ github.event.schedule }}
+        run: |
+          stages=$(bash .ci/run --list ${IS_WEEKLY:+all} 2>>"$GITHUB_STEP_SUMMARY")
+          echo "stages=$(jq -Rnc '[inputs]' <<<"$stages")" >>"$GITHUB_OUTPUT"
 
-  basic-tests:
+  stages:
+    needs: select-stages
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        stage: ${{ fromJSON(needs.select-stages.outputs.stages) }}
+        runner: [ubuntu-24.04]
+        include:
+          - { stage: readme, runner: ubuntu-24.04-arm }
+          - { stage: workspace, runner: ubuntu-24.04-arm }
+          - { stage: simulator, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v5
-      - uses: ./.github/actions/setup
-      - uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-nextest
-      - run: bash .ci/test basic
-      - run: bash .ci/shared-libraries
-      - run: bash .ci/sim
-
-  tests-with-tools:
-    runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The tests install Debian packages, and create namespaces, mounts and cgroups. The volume gives
     # the members an ordinary file system instead of an overlay.
@@ -60,22 +60,24 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           go: "true"
-      - run: bash .ci/test tools
-      - run: bash .ci/upstream --quick
+          cache-key: ${{ matrix.stage }}
+      - run: bash .ci/run "$STAGE"
+        env:
+          STAGE: ${{ matrix.stage }}
+          MAINSTAY_REQUIRE_DENY: "1"
 
-  packages:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    container:
-      image: rust:bookworm
-      options: --privileged --init
+  # Hosted runners lack cgroup v1. The variable is the label of a disposable Debian machine that has
+  # it, and runs jobs as root. Without the variable, this job shows as skipped.
+  kubeadm:
+    if: vars.KUBEADM_RUNNER && github.event_name != 'pull_request'
+    runs-on: ${{ vars.KUBEADM_RUNNER }}
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
         with:
           go: "true"
-      - run: bash .ci/tools
-      - run: bash .ci/test packages
+      - run: bash .ci/run kubeadm
 
   minimum-rust:
     runs-on: ubuntu-24.04

@@ -10,6 +10,7 @@ mod runs;
 mod tests;
 
 use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -36,6 +37,9 @@ pub(crate) struct EvidenceArgs {
     /// Only generate the page.
     #[arg(long, conflicts_with = "names")]
     no_run: bool,
+    /// Only print the checks that this machine can run, as a JSON array.
+    #[arg(long, conflicts_with_all = ["names", "no_run"])]
+    list: bool,
 }
 
 /// Implements `cargo xtask evidence` for the repository at `root`.
@@ -43,6 +47,12 @@ pub(crate) struct EvidenceArgs {
 /// Fails unless every selected check passes, but first runs all of them.
 pub(crate) fn run(root: &Path, args: &EvidenceArgs) -> anyhow::Result<()> {
     let table = CheckTable::load(&root.join(TABLE_PATH))?;
+    if args.list {
+        let names = list_runnable_checks(root, &table)?;
+        writeln!(io::stdout(), "{}", serde_json::to_string(&names)?)?;
+        return Ok(());
+    }
+
     write_page(root, &table)?;
     if args.no_run {
         return Ok(());
@@ -67,6 +77,32 @@ pub(crate) fn run(root: &Path, args: &EvidenceArgs) -> anyhow::Result<()> {
     }
     ensure!(unproven_names.is_empty(), "these checks did not pass: {}", unproven_names.join(" "));
     Ok(())
+}
+
+/// Returns the names of the checks whose requirements this machine meets, and reports the others.
+fn list_runnable_checks<'a>(root: &Path, table: &'a CheckTable) -> anyhow::Result<Vec<&'a str>> {
+    let mut names = Vec::new();
+    for check in table.checks() {
+        match find_unmet_requirement(root, table, check)? {
+            Some(requirement) => eprintln!("NOT RUN: {}, which needs {requirement}", check.name),
+            None => names.push(check.name.as_str()),
+        }
+    }
+    Ok(names)
+}
+
+fn find_unmet_requirement(
+    root: &Path,
+    table: &CheckTable,
+    check: &Check,
+) -> anyhow::Result<Option<String>> {
+    for requirement in &check.needs {
+        let probe = shell_command(root, &table.requirements[requirement]).output();
+        if !probe.context("bash")?.status.success() {
+            return Ok(Some(requirement.clone()));
+        }
+    }
+    Ok(None)
 }
 
 fn select_checks<'a>(
@@ -97,12 +133,9 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
         work: Vec::new(),
         outcome: Outcome::RanNothing,
     };
-    for requirement in &check.needs {
-        let probe = shell_command(root, &table.requirements[requirement]).output();
-        if !probe.context("bash")?.status.success() {
-            run.outcome = Outcome::Needs(requirement.clone());
-            return Ok(run);
-        }
+    if let Some(requirement) = find_unmet_requirement(root, table, check)? {
+        run.outcome = Outcome::Needs(requirement);
+        return Ok(run);
     }
 
     let log_dir = root.join(LOG_DIR);

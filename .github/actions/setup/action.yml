@@ -4,6 +4,9 @@ inputs:
   go:
     description: Whether to install Go, which builds upstream's clients and servers for the tests.
     default: "false"
+  cache-key:
+    description: Separates the caches of a matrix's jobs.
+    default: ""
 runs:
   using: composite
   steps:
@@ -15,6 +18,7 @@ runs:
       shell: bash
     - uses: Swatinem/rust-cache@v2
       with:
+        key: ${{ inputs.cache-key }}
         cache-on-failure: true
         save-if: ${{ github.ref == 'refs/heads/main' }}
     - uses: mamba-org/setup-micromamba@v2

@@ -188,6 +188,11 @@ impl Checker<'_> {
                     self.require(script.contains(&format!("scenario_{name}()")), "scenario", name);
                 }
             }
+            (".ci/run", _) => {
+                for name in args.iter().filter(|arg| is_name(arg) && **arg != "all") {
+                    self.require(script.contains(&format!("stage_{name}()")), "stage", name);
+                }
+            }
             (".ci/upstream", _) => {
                 self.check_script_flags(script, args);
                 self.check_table_row("crates/check/upstream/", "suite", args);

@@ -42,6 +42,17 @@ fn assert_row_contains(root: &Path, name: &str, expected: &str) {
 
 #[test]
 #[ignore = "needs git"]
+fn list_omits_checks_with_unmet_requirements() {
+    let mut check_without_tool = check_with("toolless", "true");
+    check_without_tool["needs"] = json!(["a tool"]);
+    let repository = create_repository(&[check_without_tool, check_with("good", "true")]);
+    let table = CheckTable::load(&repository.path().join(TABLE_PATH)).unwrap();
+
+    assert_eq!(list_runnable_checks(repository.path(), &table).unwrap(), ["good"]);
+}
+
+#[test]
+#[ignore = "needs git"]
 fn check_passes_only_if_it_succeeds_and_reports_work() {
     let mut check_without_tool = check_with("toolless", "echo 1 passed");
     check_without_tool["needs"] = json!(["a tool"]);
@@ -87,7 +98,7 @@ fn resumed_run_repeats_only_failed_changed_and_named_checks() {
     assert_row_contains(root, "fixed", &format!("Passed, after failing on `{first_commit}`"));
     assert_row_contains(root, "changed", &second_commit);
 
-    run(root, &EvidenceArgs { names: vec!["good".to_owned()], no_run: false }).unwrap();
+    run(root, &EvidenceArgs { names: vec!["good".to_owned()], ..EvidenceArgs::default() }).unwrap();
     assert_row_contains(root, "good", &second_commit);
 }
 

@@ -1,4 +1,5 @@
-//! Harness for testing Mainstay's binaries against upstream etcd and third-party clients.
+//! Harness for the end-to-end tests, which run Mainstay's binaries alone, beside upstream etcd, and
+//! with third-party clients.
 //!
 //! Members run as child processes. The harness must not rely on their internals, so that the same
 //! test can run against either implementation. `mainstay-testing` locates the upstream binaries,

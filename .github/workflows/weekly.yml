@@ -1,17 +1,48 @@
-# Runs the soak tests and measures coverage, once a week. ci.yml explains the container's options.
-name: Soak tests and coverage
+# Runs the long checks of `.ci/evidence.yaml` and measures coverage, once a week. Each check has its
+# own job, because together they take far longer than one job may. ci.yml explains the container.
+name: Long checks and coverage
 on:
   schedule:
     - cron: "0 3 * * 6"
   workflow_dispatch:
 permissions:
   contents: read
+defaults:
+  run:
+    shell: bash
 env:
   CARGO_INCREMENTAL: "0"
 jobs:
-  soak:
+  select-checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 30
+    container:
+      image: rust:bookworm
+      options: --privileged --init --cgroupns=host --shm-size=2g --volume /tmp
+    outputs:
+      checks: ${{ steps.select.outputs.checks }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/setup
+        with:
+          go: "true"
+      - run: bash .ci/tools
+      # The checks that need cgroup v1 are left out, and appear in the summary of the run.
+      - id: select
+        run: |
+          checks=$(bash .ci/xtask evidence --list 2>>"$GITHUB_STEP_SUMMARY")
+          echo "checks=$checks" >>"$GITHUB_OUTPUT"
+
+  checks:
+    needs: select-checks
+    strategy:
+      fail-fast: false
+      max-parallel: 10
+      matrix:
+        check: ${{ fromJSON(needs.select-checks.outputs.checks) }}
+    runs-on: ubuntu-24.04
+    # On two cores, the longest check has taken 89 minutes, and the slowest optimized build 88.
+    timeout-minutes: 240
     container:
       image: rust:bookworm
       options: --privileged --init --cgroupns=host --shm-size=2g --volume /tmp
@@ -23,27 +54,12 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           go: "true"
-      # The excluded test needs cgroup v1, which hosted runners lack.
-      - run: bash .ci/test soak -- --skip slow_request_is_attributed_to_cpu_limit
-      - if: ${{ !cancelled() }}
-        run: >-
-          bash .ci/xtask evidence mixed-3.5 mixed-3.6 upstream-e2e upstream-common
-          upstream-robustness upstream-storage upstream-apiserver planted-races library
+      - run: bash .ci/tools
+      - run: bash .ci/xtask evidence "$CHECK"
+        env:
+          CHECK: ${{ matrix.check }}
       - if: failure()
-        run: tail -n 100 target/evidence/*.log
-
-  hosts:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 180
-    container:
-      image: rust:bookworm
-      options: --privileged --init --cgroupns=host --shm-size=2g --volume /tmp
-    steps:
-      - uses: actions/checkout@v5
-      - uses: ./.github/actions/setup
-        with:
-          go: "true"
-      - run: bash .ci/hosts
+        run: tail -n 200 target/evidence/*.log
 
   coverage:
     runs-on: ubuntu-24.04
