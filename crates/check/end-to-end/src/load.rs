@@ -11,10 +11,12 @@ mod clients;
 mod generator;
 mod history;
 mod options;
+mod watchers;
 mod wire;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -30,7 +32,7 @@ use clients::{Connection, POLL_INTERVAL, Shared, State};
 use history::{FailureWindow, History, LEASE_IDS, Op, Request, TermSample};
 use options::Pace;
 
-pub use check::{LeaseTimes, LoadReport, Rule, Violations};
+pub use check::{LeaseTimes, LoadReport, Rule, Violations, WatchRule};
 pub use history::{KEY_PREFIX, ResponseKind};
 pub use options::LoadOptions;
 
@@ -118,9 +120,14 @@ impl Load {
 
         if options.pace != Pace::Background {
             tasks.spawn(connect().run_watcher());
-        } else if !clients.contains_key(&None) {
-            let tasks = clients.entry(None).or_default();
-            tasks.spawn(clients::run_moving_watcher(Arc::clone(shared)));
+        }
+
+        if let Entry::Vacant(entry) = clients.entry(None) {
+            let tasks = entry.insert(JoinSet::new());
+            tasks.spawn(watchers::run_late_watcher(Arc::clone(shared)));
+            if options.pace == Pace::Background {
+                tasks.spawn(watchers::run_moving_watcher(Arc::clone(shared)));
+            }
             if options.compacts_periodically {
                 tasks.spawn(clients::run_compactor(Arc::clone(shared)));
             }
@@ -243,7 +250,7 @@ impl Load {
 
         let initial_revision = self.shared.state().history.initial_revision;
         let mut revision = initial_revision.max(self.shared.state().requested_compaction);
-        let result = timeout(TIMEOUT, connection.watch(&mut revision, final_revision)).await;
+        let result = timeout(TIMEOUT, connection.watch(&mut revision, Some(final_revision))).await;
         result.with_context(|| format!("the events stop at {revision} of {final_revision}"))?
     }
 
@@ -364,6 +371,7 @@ impl Drop for Load {
             // These rules need the pending requests and the remaining events.
             violations.examples.remove(&Rule::RevisionsAreKept);
             violations.examples.remove(&Rule::ChangesHaveCauses);
+            violations.examples.remove(&Rule::Watch(WatchRule::RevisionsExist));
             eprint!("{violations}");
         }
     }

@@ -6,31 +6,25 @@
 mod availability;
 #[cfg(test)]
 mod tests;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use super::history::{
-    Event, History, KEY_PREFIX, LEASE_IDS, LEASE_KEY_PREFIX, LONG_TTL_SECS, Notification, Op,
-    Request, Response, ResponseKind, Row, Rows, Write,
+    Event, History, KEY_PREFIX, LEASE_IDS, LEASE_KEY_PREFIX, LONG_TTL_SECS, Op, Request, Response,
+    ResponseKind, Row, Rows, Write,
 };
 
-/// Upstream etcd sends a lagging watcher this many revisions at a time, under a header with the
-/// store's revision (semantics 6.6).
-const UPSTREAM_BATCH_REVISIONS: i64 = 1_000;
+pub use mainstay_watch_protocol::Rule as WatchRule;
 
 /// A property that every history must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// A watch delivers every revision once, in order, and within a single response.
-    WatchesHaveNoGaps,
-    /// A revision has the same events on every member, and after every restart.
-    WatchesAgree,
-    /// A progress notification names the revision of the last event.
-    ProgressMatchesEvents,
-    /// So does the header of a response with events, from which some clients resume.
-    HeadersMatchEvents,
+    /// Every watch stream follows the watch protocol. A revision has the same events on every
+    /// member, and after every restart.
+    Watch(WatchRule),
     /// A write or linearizable read is not older than any earlier response, of any kind.
     ResponsesAreFresh,
     /// The revision of every response is in the history of events.
@@ -81,6 +75,10 @@ pub struct LoadReport {
     pub reads: usize,
     /// Revisions in the history.
     pub revisions: usize,
+    /// Watch streams.
+    pub watch_streams: usize,
+    /// Watch streams to upstream etcd, for which its exemptions apply.
+    pub upstream_watch_streams: usize,
     /// Leases whose expiry was observed.
     pub expired_leases: usize,
     /// Number of failed requests, by cause and error message.
@@ -156,46 +154,6 @@ impl<'a> Checker<'a> {
     fn revision_before(&self, request: &Request) -> i64 {
         let latest = self.highest_revisions.range(..request.sent_at).next_back();
         latest.map_or(self.history.initial_revision, |(_, revision)| *revision)
-    }
-
-    /// Checks the watch responses, and returns the events of each revision.
-    fn check_watches(&mut self) -> BTreeMap<i64, &'a [Event]> {
-        let mut events_by_revision = BTreeMap::new();
-        for response in &self.history.watch_responses {
-            let example = format_args!("{response:?}");
-            let events = match &response.notification {
-                Notification::Events(events) => events,
-                Notification::Progress { revision } => {
-                    let is_at_last_event = *revision == response.previous_revision;
-                    self.require(Rule::ProgressMatchesEvents, is_at_last_event, example);
-                    continue;
-                }
-                // The load compacts only revisions that its watchers no longer need.
-                Notification::Compacted => {
-                    self.require(Rule::WatchesHaveNoGaps, false, example);
-                    continue;
-                }
-            };
-
-            let last_event = events.last().expect("a notification has events");
-            let is_header_true = response.header_revision == last_event.revision;
-            let is_upstream_batch = response.header_revision > last_event.revision
-                && last_event.revision - response.previous_revision == UPSTREAM_BATCH_REVISIONS;
-            self.require(Rule::HeadersMatchEvents, is_header_true || is_upstream_batch, example);
-
-            let batches = events.chunk_by(|event, next| event.revision == next.revision);
-            for (batch, next_revision) in batches.zip(response.previous_revision + 1..) {
-                let member = response.member;
-                let revision = batch[0].revision;
-                let example = format_args!("member {member} sent {revision}, not {next_revision}");
-                self.require(Rule::WatchesHaveNoGaps, revision == next_revision, example);
-
-                let first_batch = *events_by_revision.entry(revision).or_insert(batch);
-                let example = format_args!("member {member} sent {batch:?}, not {first_batch:?}");
-                self.require(Rule::WatchesAgree, batch == first_batch, example);
-            }
-        }
-        events_by_revision
     }
 
     fn check_freshness(&mut self) {
@@ -413,11 +371,9 @@ fn highest_revisions(history: &History) -> BTreeMap<Duration, i64> {
         .successes()
         .map(|(request, response)| (request.finished_at, response.revision))
         .collect();
-    for response in &history.watch_responses {
-        // A progress notification adds nothing, because it must repeat the last event's revision.
-        if let Notification::Events(events) = &response.notification {
-            observations.extend(events.last().map(|event| (response.received_at, event.revision)));
-        }
+    for watched in &history.watched_events {
+        let last_event = watched.events.last();
+        observations.extend(last_event.map(|event| (watched.received_at, event.revision)));
     }
     observations.sort();
 
@@ -448,11 +404,10 @@ pub(super) fn lease_times(history: &History) -> BTreeMap<i64, LeaseTimes> {
         times.promised_until = times.promised_until.max(request.sent_at + ttl);
     }
 
-    for response in &history.watch_responses {
-        let Notification::Events(events) = &response.notification else { continue };
-        for event in events.iter().filter(|event| event.row.is_none()) {
+    for watched in &history.watched_events {
+        for event in watched.events.iter().filter(|event| event.row.is_none()) {
             if let Some(Ok(lease)) = event.key.strip_prefix(LEASE_KEY_PREFIX).map(str::parse) {
-                expiries.insert((response.received_at, lease));
+                expiries.insert((watched.received_at, lease));
             }
         }
     }

@@ -4,36 +4,27 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
-use mainstay_client::Client;
-use mainstay_proto::etcdserverpb as pb;
+use mainstay_client::{Client, ClientOptions};
 use mainstay_testing::TIMEOUT;
-use pb::watch_request::RequestUnion;
-use tokio::sync::{Notify, OnceCell, mpsc};
+use tokio::sync::{Notify, OnceCell};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
 
 use super::generator::Generator;
 use super::history::{
-    History, LEASE_KEY_PREFIX, Notification, Op, Request, Response, ResponseKind, TermSample,
-    WatchResponse, Write,
+    History, LEASE_KEY_PREFIX, Op, Request, Response, ResponseKind, TermSample, Write,
 };
 use super::options::{LoadOptions, Pace};
 use super::wire;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Interval between progress requests, and between renewals of a lease through one member.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a request of a background load counts as failed.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time after which an overlapping client sends its next request without a response.
 const OVERLAP_DELAY: Duration = Duration::from_secs(1);
-/// How long the moving watcher stays on one member.
-const WATCH_TIME_PER_MEMBER: Duration = Duration::from_secs(3);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(3);
-/// Number of revisions by which periodic compaction lags behind the watcher.
-const COMPACTION_LAG_REVISIONS: i64 = 300;
 
 /// What the clients share with each other and with the test.
 pub(super) struct Shared {
@@ -60,8 +51,14 @@ pub(super) struct State {
     pub(super) full_speed_member: Option<usize>,
     pub(super) needs_large_write: bool,
     pub(super) writes_are_paused: bool,
-    watched_revision: i64,
+    pub(super) watched_revision: i64,
     client_count: u32,
+}
+
+impl State {
+    pub(super) fn count_response(&mut self, member: usize, kind: ResponseKind) {
+        *self.response_counts.entry((member, kind)).or_default() += 1;
+    }
 }
 
 impl Shared {
@@ -76,7 +73,7 @@ impl Shared {
     }
 
     /// Picks a member round-robin, preferring those without an announced fault.
-    fn pick_member(&self, turn: usize) -> Option<Arc<Connection>> {
+    pub(super) fn pick_member(&self, turn: usize) -> Option<Arc<Connection>> {
         let state = self.state();
         let now = self.start.elapsed();
         let (faulty, healthy): (Vec<_>, Vec<_>) = state
@@ -93,7 +90,7 @@ impl Shared {
         let request = Request { member, op, sent_at, finished_at: received_at, result };
 
         if let Ok(response) = &request.result {
-            *state.response_counts.entry((member, request.op.kind())).or_default() += 1;
+            state.count_response(member, request.op.kind());
             if request.op.tests_availability() {
                 let term = response.term;
                 state.history.terms.push(TermSample { member, sent_at, received_at, term });
@@ -113,9 +110,10 @@ impl Shared {
 
 /// A connection to one member, which is opened on first use.
 pub(super) struct Connection {
-    shared: Arc<Shared>,
-    member: usize,
+    pub(super) shared: Arc<Shared>,
+    pub(super) member: usize,
     endpoint: String,
+    options: ClientOptions,
     client: OnceCell<Client>,
 }
 
@@ -123,11 +121,26 @@ impl Connection {
     pub(super) fn new(shared: &Arc<Shared>, member: usize, endpoint: &str) -> Arc<Connection> {
         let shared = Arc::clone(shared);
         let endpoint = endpoint.to_owned();
-        Arc::new(Connection { shared, member, endpoint, client: OnceCell::new() })
+        let options = shared.options.client.clone();
+        Arc::new(Connection { shared, member, endpoint, options, client: OnceCell::new() })
+    }
+
+    /// Returns a connection to the same member that may compact.
+    fn for_root(self: Arc<Self>) -> Arc<Connection> {
+        let Some(credentials) = self.shared.options.root_credentials.clone() else { return self };
+        let mut options = self.options.clone();
+        options.credentials = Some(credentials);
+        Arc::new(Connection {
+            shared: Arc::clone(&self.shared),
+            member: self.member,
+            endpoint: self.endpoint.clone(),
+            options,
+            client: OnceCell::new(),
+        })
     }
 
     pub(super) async fn client(&self) -> anyhow::Result<&Client> {
-        let connect = || Client::connect(&self.endpoint, &self.shared.options.client);
+        let connect = || Client::connect(&self.endpoint, &self.options);
         Ok(self.client.get_or_try_init(connect).await?)
     }
 
@@ -276,102 +289,15 @@ impl Connection {
             self.start_request(Op::Compact { revision });
         }
     }
-
-    /// Watches this member, and resumes after the last event whenever the stream fails.
-    pub(super) async fn run_watcher(self: Arc<Self>) {
-        let mut revision = self.shared.state().history.initial_revision;
-        loop {
-            let _ = self.watch(&mut revision, i64::MAX).await;
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Records the events after `revision`, and advances it, until it reaches `final_revision`.
-    pub(super) async fn watch(
-        &self,
-        revision: &mut i64,
-        final_revision: i64,
-    ) -> anyhow::Result<()> {
-        let (requests, request_stream) = mpsc::channel(1);
-        // If the channel is full, an earlier progress request is still waiting to be sent.
-        let send = |union| drop(requests.try_send(pb::WatchRequest { request_union: Some(union) }));
-        send(RequestUnion::CreateRequest(pb::WatchCreateRequest {
-            key: "\0".into(),
-            range_end: "\0".into(),
-            start_revision: *revision + 1,
-            ..Default::default()
-        }));
-        let mut client = self.client().await?.watch();
-        let mut responses = client.watch(ReceiverStream::new(request_stream)).await?.into_inner();
-
-        let mut ticks = tokio::time::interval(POLL_INTERVAL);
-        // The moving watcher may be ahead of its member, and etcd 3.5.16 would then report an old
-        // revision as progress. An event shows that the member has caught up.
-        let may_be_ahead = self.shared.options.pace == Pace::Background;
-        let mut wants_progress = false;
-        while *revision < final_revision {
-            tokio::select! {
-                _ = ticks.tick(), if wants_progress => {
-                    send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-                }
-                response = responses.message() => {
-                    let response = response?.context("the watch was closed")?;
-                    let is_canceled = response.canceled;
-                    wants_progress |= !may_be_ahead || !response.events.is_empty();
-                    self.record_watch_response(response, revision);
-                    ensure!(!is_canceled, "the watch was canceled after revision {revision}");
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn record_watch_response(&self, response: pb::WatchResponse, revision: &mut i64) {
-        let member = self.member;
-        let previous_revision = *revision;
-        let header_revision = response.header.unwrap_or_default().revision;
-        let events: Vec<_> = response.events.into_iter().map(wire::parse_event).collect();
-
-        let mut state = self.shared.state();
-        let notification = if let Some(last_event) = events.last() {
-            *revision = last_event.revision;
-            state.watched_revision = last_event.revision;
-            *state.response_counts.entry((member, ResponseKind::Events)).or_default() += 1;
-            Notification::Events(events)
-        } else if response.compact_revision != 0 {
-            Notification::Compacted
-        } else if response.created || response.canceled {
-            return;
-        } else {
-            *state.response_counts.entry((member, ResponseKind::Progress)).or_default() += 1;
-            Notification::Progress { revision: header_revision }
-        };
-
-        let received_at = self.shared.start.elapsed();
-        let response =
-            WatchResponse { member, received_at, previous_revision, notification, header_revision };
-        state.history.watch_responses.push(response);
-    }
 }
 
-/// Watches each member in turn, and always resumes after the last event.
-pub(super) async fn run_moving_watcher(shared: Arc<Shared>) {
-    let mut revision = shared.state().history.initial_revision;
-    for turn in 0.. {
-        if let Some(connection) = shared.pick_member(turn) {
-            let _ = timeout(WATCH_TIME_PER_MEMBER, connection.watch(&mut revision, i64::MAX)).await;
-        }
-        sleep(RETRY_PAUSE).await;
-    }
-}
-
-/// Periodically compacts revisions that the moving watcher has seen, through each member in turn.
+/// Periodically compacts revisions that a watcher has seen, through each member in turn.
 pub(super) async fn run_compactor(shared: Arc<Shared>) {
     for turn in 0.. {
         sleep(COMPACTION_INTERVAL).await;
-        let revision = shared.state().watched_revision - COMPACTION_LAG_REVISIONS;
+        let revision = shared.state().watched_revision - shared.options.compaction_lag;
         if let Some(connection) = shared.pick_member(turn) {
-            connection.start_compaction(revision);
+            connection.for_root().start_compaction(revision);
         }
     }
 }

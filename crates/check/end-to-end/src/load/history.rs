@@ -8,6 +8,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_watch_protocol::Server;
 
 /// Prefix of every key that the load writes.
 pub const KEY_PREFIX: &str = "load/";
@@ -152,6 +154,8 @@ pub enum ResponseKind {
     Events,
     /// The response to a progress request.
     Progress,
+    /// The cancellation of a watcher that needs a compacted revision.
+    WatchCompacted,
 }
 
 /// A successful response. Fields that do not apply to the operation have their default values.
@@ -179,24 +183,30 @@ pub(super) struct Request {
     pub(super) result: Result<Response, String>,
 }
 
-/// The content of a watch response.
+/// The events of one response to a watcher of all keys.
 #[derive(Clone, Debug)]
-pub(super) enum Notification {
-    Events(Vec<Event>),
-    Progress { revision: i64 },
-    Compacted,
+pub(super) struct WatchedEvents {
+    pub(super) received_at: Duration,
+    pub(super) events: Vec<Event>,
 }
 
-/// A response to a watch of all keys.
+/// Everything that was sent and received on one watch stream, in order.
 #[derive(Clone, Debug)]
-pub(super) struct WatchResponse {
+pub(super) struct WatchStream {
     pub(super) member: usize,
-    pub(super) received_at: Duration,
-    /// Revision of the stream's previous event, or else the one before its start revision.
-    pub(super) previous_revision: i64,
-    pub(super) notification: Notification,
-    /// Revision in the header of a response with events.
-    pub(super) header_revision: i64,
+    pub(super) server: Server,
+    pub(super) messages: Vec<WatchMessage>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum WatchMessage {
+    Request(pb::watch_request::RequestUnion),
+    Response {
+        /// The response, with the padding of its values replaced by the length.
+        response: pb::WatchResponse,
+        /// The highest revision at which the store may have been compacted by then.
+        compact_revision: i64,
+    },
 }
 
 /// The Raft term in a response, from which elections are inferred.
@@ -228,7 +238,8 @@ pub(super) struct History {
     /// The rules that are not checked.
     pub(super) exemptions: Vec<super::Rule>,
     pub(super) requests: Vec<Request>,
-    pub(super) watch_responses: Vec<WatchResponse>,
+    pub(super) watched_events: Vec<WatchedEvents>,
+    pub(super) watch_streams: Vec<WatchStream>,
     pub(super) terms: Vec<TermSample>,
     pub(super) failure_windows: Vec<FailureWindow>,
 }

@@ -1,6 +1,6 @@
 //! The settings of a load. They shape its traffic, while the checker's rules are always the same.
 
-use mainstay_client::ClientOptions;
+use mainstay_client::{ClientCredentials, ClientOptions};
 
 /// When a client sends its next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +15,8 @@ pub(super) enum Pace {
 pub struct LoadOptions {
     /// Connection settings. The user must be able to read all keys, and to write those of the load.
     pub client: ClientOptions,
+    /// The credentials for periodic compactions, which only root may request.
+    pub root_credentials: Option<ClientCredentials>,
     pub(super) seed: u64,
     pub(super) pace: Pace,
     pub(super) initial_revision: i64,
@@ -22,6 +24,8 @@ pub struct LoadOptions {
     pub(super) key_groups: u64,
     pub(super) padding_len_max: usize,
     pub(super) compacts_periodically: bool,
+    /// Number of revisions by which periodic compaction lags behind the watchers.
+    pub(super) compaction_lag: i64,
 }
 
 impl LoadOptions {
@@ -30,6 +34,7 @@ impl LoadOptions {
     pub fn bursts(seed: u64, writer_count: usize) -> LoadOptions {
         LoadOptions {
             client: crate::long_timeouts::options(),
+            root_credentials: None,
             seed,
             pace: Pace::Burst,
             initial_revision: 1,
@@ -37,6 +42,7 @@ impl LoadOptions {
             key_groups: 3 * writer_count as u64,
             padding_len_max: 60_000,
             compacts_periodically: false,
+            compaction_lag: 300,
         }
     }
 
@@ -55,13 +61,16 @@ impl LoadOptions {
     }
 
     /// Settings for a new cluster whose members stall. A client waits only briefly for a response
-    /// before it sends another request. Each member has its own watcher, and short leases that
-    /// expire. The store is therefore never idle, and the load can be verified only once.
+    /// before it sends another request. Each member has its own watcher, which a compaction may
+    /// overtake, and short leases that expire. The store is therefore never idle, and the load can
+    /// be verified only once.
     pub fn overlapping(seed: u64) -> LoadOptions {
         LoadOptions {
             pace: Pace::Overlapping,
             key_groups: 1,
             padding_len_max: 0,
+            compacts_periodically: true,
+            compaction_lag: 50,
             ..LoadOptions::bursts(seed, 1)
         }
     }

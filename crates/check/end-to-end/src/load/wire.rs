@@ -1,12 +1,17 @@
 //! Sends operations over gRPC, and converts the responses to the types of the history.
 
+use std::error::Error as _;
+
 use bytes::Bytes;
 use mainstay_client::Client;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mainstay_watch_protocol::Server;
 use pb::request_op::Request as TxnRequest;
 use pb::response_op::Response as TxnResponse;
 use tokio_stream::StreamExt as _;
-use tonic::Status;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Code, Status};
+use tonic_prost::ProstCodec;
 
 use super::history::{Event, KEY_PREFIX, Keys, Op, Response, Row, Value, Write};
 
@@ -71,6 +76,27 @@ pub(super) async fn send(client: &Client, op: &Op) -> Result<Response, Status> {
             Ok(Response::default())
         }
         Op::Inspect { compact_revision } => inspect(client, compact_revision).await,
+    }
+}
+
+/// Returns the implementation of a member, by whether it knows one of Mainstay's services. The call
+/// has no request message, so Mainstay rejects it without waiting for a leader or another thread.
+pub(super) async fn identify_server(client: &Client) -> anyhow::Result<Server> {
+    let mut grpc = tonic::client::Grpc::new(client.transport());
+    grpc.ready().await.map_err(|error| anyhow::anyhow!("no connection: {error}"))?;
+
+    let path = PathAndQuery::from_static("/mainstaypb.Upgrade/Status");
+    let request = tonic::Request::new(tokio_stream::empty());
+    match grpc.client_streaming(request, path, ProstCodec::<(), ()>::default()).await {
+        // Only an error of the connection has a source.
+        Err(status) if status.source().is_some() => Err(status.into()),
+        Err(status)
+            if status.code() == Code::Unimplemented
+                && status.message().starts_with("unknown service") =>
+        {
+            Ok(Server::Upstream)
+        }
+        _ => Ok(Server::Mainstay),
     }
 }
 
@@ -149,8 +175,44 @@ fn parse_row(kv: &mvccpb::KeyValue) -> Row {
 }
 
 /// Converts an event. One without a key gets revision 0, which the checker rejects.
-pub(super) fn parse_event(event: mvccpb::Event) -> Event {
+pub(super) fn parse_event(event: &mvccpb::Event) -> Event {
     let is_put = event.r#type == mvccpb::event::EventType::Put as i32;
-    let kv = event.kv.unwrap_or_default();
+    let kv = event.kv.clone().unwrap_or_default();
     Event { revision: kv.mod_revision, key: parse_key(&kv), row: is_put.then(|| parse_row(&kv)) }
+}
+
+/// Replaces the padding of the values in `event` with its length.
+pub(super) fn shorten_event(event: &mvccpb::Event) -> mvccpb::Event {
+    let shorten = |kv: &mvccpb::KeyValue| short_kv(&parse_key(kv), &parse_row(kv));
+    let kv = event.kv.as_ref().map(shorten);
+    mvccpb::Event { r#type: event.r#type, kv, prev_kv: event.prev_kv.as_ref().map(shorten) }
+}
+
+/// Converts an event of the history to the form that [`shorten_event`] returns.
+pub(super) fn short_event(event: &Event, previous_row: Option<&Row>) -> mvccpb::Event {
+    let (event_type, kv) = match &event.row {
+        Some(row) => (mvccpb::event::EventType::Put, short_kv(&event.key, row)),
+        None => {
+            let key = event.key.clone().into();
+            let kv = mvccpb::KeyValue { key, mod_revision: event.revision, ..Default::default() };
+            (mvccpb::event::EventType::Delete, kv)
+        }
+    };
+    let prev_kv = previous_row.map(|row| short_kv(&event.key, row));
+    mvccpb::Event { r#type: event_type as i32, kv: Some(kv), prev_kv }
+}
+
+fn short_kv(key: &str, row: &Row) -> mvccpb::KeyValue {
+    let value = match row.value.padding_len {
+        0 => row.value.label.clone(),
+        len => [&row.value.label, format!("+{len}").as_bytes()].concat().into(),
+    };
+    mvccpb::KeyValue {
+        key: key.to_owned().into(),
+        value,
+        create_revision: row.create_revision,
+        mod_revision: row.mod_revision,
+        version: row.version,
+        lease: row.lease,
+    }
 }

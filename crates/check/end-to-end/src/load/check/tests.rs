@@ -1,8 +1,15 @@
 //! Plants violations of each rule in a correct history, next to similar cases that are legitimate.
 
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_watch_protocol::Server;
+use pb::watch_request::RequestUnion;
+
 use super::Rule::*;
 use super::*;
-use crate::load::history::{FailureWindow, Keys, TermSample, Value, WatchResponse};
+use crate::load::history::{
+    FailureWindow, Keys, TermSample, Value, WatchMessage, WatchStream, WatchedEvents,
+};
+use crate::load::wire;
 
 const A: &str = "load/a";
 const B: &str = "load/b";
@@ -32,6 +39,12 @@ fn deleted(revision: i64, key: &str) -> Event {
     Event { revision, key: key.to_owned(), row: None }
 }
 
+fn watch_response(revision: i64, events: &[Event]) -> pb::WatchResponse {
+    let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+    let events = events.iter().map(|event| wire::short_event(event, None)).collect();
+    pb::WatchResponse { header, events, ..Default::default() }
+}
+
 fn unchanged(revision: i64) -> Response {
     Response { revision, ..Response::default() }
 }
@@ -59,7 +72,7 @@ fn base() -> History {
 /// Each step takes one second.
 impl History {
     fn now(&self) -> Duration {
-        Duration::from_secs((self.requests.len() + self.watch_responses.len()) as u64)
+        Duration::from_secs((self.requests.len() + self.watched_events.len()) as u64)
     }
 
     fn request(mut self, op: Op, result: Result<Response, String>) -> History {
@@ -88,25 +101,30 @@ impl History {
         self.succeed(Op::Inspect { compact_revision: 2 }, response)
     }
 
-    fn notify(mut self, previous_revision: i64, notification: Notification) -> History {
-        let received_at = self.now();
-        let header_revision = match &notification {
-            Notification::Events(events) => events.last().map_or(0, |event| event.revision),
-            Notification::Progress { .. } | Notification::Compacted => 0,
-        };
-        let response = WatchResponse {
-            member: 0,
-            received_at,
-            previous_revision,
-            notification,
-            header_revision,
-        };
-        self.watch_responses.push(response);
+    /// Adds a stream that watches all keys from `start_revision`, and receives `response`.
+    fn receive(mut self, start_revision: i64, response: pb::WatchResponse) -> History {
+        let (key, range_end) = ("\0".into(), "\0".into());
+        let create =
+            pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        let created = pb::WatchResponse { created: true, ..Default::default() };
+        let messages = vec![
+            WatchMessage::Request(RequestUnion::CreateRequest(create)),
+            WatchMessage::Request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+            WatchMessage::Response { response: created, compact_revision: 1 },
+            WatchMessage::Response { response, compact_revision: 1 },
+        ];
+        self.watch_streams.push(WatchStream { member: 0, server: Server::Mainstay, messages });
         self
     }
 
+    fn watch_from(mut self, start_revision: i64, events: &[Event]) -> History {
+        let received_at = self.now();
+        self.watched_events.push(WatchedEvents { received_at, events: events.to_vec() });
+        self.receive(start_revision, watch_response(events[events.len() - 1].revision, events))
+    }
+
     fn watch(self, events: &[Event]) -> History {
-        self.notify(events[0].revision - 1, Notification::Events(events.to_vec()))
+        self.watch_from(events[0].revision, events)
     }
 
     /// Makes the last request concurrent with all others.
@@ -129,33 +147,39 @@ impl History {
 
 #[test]
 fn skipped_repeated_or_compacted_events_are_detected() {
-    for event in [deleted(4, A), created(2, A, LEASE)] {
-        base().notify(2, Notification::Events(vec![event])).assert_breaks(&[WatchesHaveNoGaps]);
-    }
-    base().notify(2, Notification::Compacted).assert_breaks(&[WatchesHaveNoGaps]);
+    base().watch_from(3, &[deleted(4, A)]).assert_breaks(&[Watch(WatchRule::EventsAreComplete)]);
+    let repeated = base().watch_from(3, &[created(2, A, LEASE)]);
+    repeated.assert_breaks(&[Watch(WatchRule::EventsAreOrdered)]);
+
+    let compacted = pb::WatchResponse { canceled: true, compact_revision: 3, ..Default::default() };
+    base().receive(2, compacted).assert_breaks(&[Watch(WatchRule::CancellationsHaveCauses)]);
 }
 
 #[test]
 fn revision_with_two_contents_is_detected() {
     base().watch(&[created(2, A, LEASE)]).assert_correct();
-    base().watch(&[created(2, A, 0)]).assert_breaks(&[WatchesAgree]);
+    base().watch(&[created(2, A, 0)]).assert_breaks(&[Watch(WatchRule::EventsMatchHistory)]);
 }
 
 #[test]
-fn header_before_or_after_last_event_is_detected() {
+fn header_before_or_after_last_event_is_detected_unless_exempt() {
     for header_revision in [1, 3] {
-        let mut history = base();
-        history.watch_responses[0].header_revision = header_revision;
-        history.assert_breaks(&[HeadersMatchEvents]);
+        let response = watch_response(header_revision, &[created(2, A, LEASE)]);
+        let mut history = base().receive(2, response);
+        history.assert_breaks(&[Watch(WatchRule::HeadersMatchEvents)]);
+        history.exemptions.push(Watch(WatchRule::HeadersMatchEvents));
+        history.assert_correct();
     }
 }
 
 #[test]
 fn progress_before_or_after_last_event_is_detected() {
-    let progress = |revision| base().notify(2, Notification::Progress { revision });
+    let progress = |revision| {
+        base().receive(3, pb::WatchResponse { watch_id: -1, ..watch_response(revision, &[]) })
+    };
     progress(2).assert_correct();
-    progress(1).assert_breaks(&[ProgressMatchesEvents]);
-    progress(3).assert_breaks(&[ProgressMatchesEvents]);
+    progress(1).assert_breaks(&[Watch(WatchRule::ProgressMatchesEvents)]);
+    progress(3).assert_breaks(&[Watch(WatchRule::ProgressMatchesEvents)]);
 }
 
 #[test]

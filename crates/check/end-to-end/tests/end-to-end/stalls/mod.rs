@@ -113,6 +113,7 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
 
     let mut options = LoadOptions::overlapping(seed);
     options.client.credentials = Some(enable_authentication(&mut cluster));
+    options.root_credentials = cluster.login.clone();
     let mut run = StallRun::new(cluster, Load::new(options), seed);
     schedule.run(&mut run);
 
@@ -143,6 +144,8 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
         "the workload made too little progress"
     );
     assert!(report.expired_leases > 0 || !schedule.is_long, "no lease expired");
+    let compaction_count = load.response_count(None, ResponseKind::Compaction);
+    assert!(compaction_count > 0 || !schedule.is_long, "no compaction succeeded");
 }
 
 /// Describes the initial single-member cluster. It uses JWT tokens, because they are valid on every
