@@ -23,6 +23,7 @@ use crate::wait::TIMEOUT;
 /// Length of the prefix of a message: the compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 const DEADLINE_EXCEEDED: u8 = 4;
+const UNAVAILABLE: u8 = 14;
 
 /// Runs a future on this thread, and panics if it does not finish within [`TIMEOUT`].
 pub fn block_on_with_timeout<T>(future: impl Future<Output = T>) -> T {
@@ -133,11 +134,21 @@ impl GrpcClient {
     }
 
     /// Makes a unary call with a short deadline, and asserts that the deadline expires.
-    pub async fn assert_call_waits(&self, path: &str, message: &impl Message) {
+    pub async fn assert_read_waits(&self, path: &str, message: &impl Message) {
+        let response = self.call_with_short_deadline(path, message).await;
+        response.assert_status(DEADLINE_EXCEEDED, "context deadline exceeded");
+    }
+
+    /// Like [`GrpcClient::assert_read_waits`], for a call that may still be executed afterward.
+    pub async fn assert_write_waits(&self, path: &str, message: &impl Message) {
+        let response = self.call_with_short_deadline(path, message).await;
+        response.assert_status(UNAVAILABLE, "etcdserver: request timed out");
+    }
+
+    async fn call_with_short_deadline(&self, path: &str, message: &impl Message) -> GrpcResponse {
         let mut request = self.request(path);
         request.headers_mut().insert("grpc-timeout", "100m".parse().expect("a valid value"));
-        let response = self.send(request, grpc_frame(&message.encode_to_vec())).await;
-        response.assert_status(DEADLINE_EXCEEDED, "context deadline exceeded");
+        self.send(request, grpc_frame(&message.encode_to_vec())).await
     }
 
     /// Sends a request with an arbitrary head and body, and reads the whole response.

@@ -21,6 +21,7 @@ use http::request::Parts;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use mainstay_grpc::failover;
+use mainstay_grpc::method::{Rpc, route};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -437,23 +438,10 @@ fn is_read_only_call(path: &str, message: &[u8]) -> bool {
     /// An empty gRPC message: just the prefix of one flag byte and four length bytes.
     const EMPTY_MESSAGE: [u8; 5] = [0; 5];
 
-    let Some((service, method)) = path.trim_start_matches('/').split_once('/') else {
-        return false;
-    };
-    match service {
-        "etcdserverpb.KV" => matches!(method, "Range" | "RangeStream"),
-        "etcdserverpb.Lease" => matches!(method, "LeaseTimeToLive" | "LeaseLeases"),
-        "etcdserverpb.Cluster" => method == "MemberList",
-        // An alarm request without fields lists the active alarms.
-        "etcdserverpb.Maintenance" if method == "Alarm" => message == EMPTY_MESSAGE,
-        "etcdserverpb.Maintenance" => {
-            matches!(method, "Status" | "Hash" | "HashKV" | "Snapshot")
-        }
-        "etcdserverpb.Auth" => {
-            matches!(method, "AuthStatus" | "UserGet" | "UserList" | "RoleGet" | "RoleList")
-        }
-        _ => false,
-    }
+    // An alarm request without fields lists the active alarms.
+    route(path).is_ok_and(|method| {
+        method.is_read_only() || (method.rpc == Rpc::Alarm && message == EMPTY_MESSAGE)
+    })
 }
 
 impl ConnectError {

@@ -69,6 +69,28 @@ impl Method {
         self.path.starts_with("/mainstaypb.Insight/")
     }
 
+    /// Returns whether the method is one of etcd's that never change anything.
+    pub fn is_read_only(&self) -> bool {
+        matches!(
+            self.rpc,
+            Rpc::Range
+                | Rpc::RangeStream
+                | Rpc::LeaseTimeToLive
+                | Rpc::LeaseLeases
+                | Rpc::MemberList
+                | Rpc::Status
+                | Rpc::Hash
+                | Rpc::HashKv
+                | Rpc::Snapshot
+                | Rpc::AuthStatus
+                | Rpc::UserGet
+                | Rpc::UserList
+                | Rpc::RoleGet
+                | Rpc::RoleList
+                | Rpc::Leader
+        )
+    }
+
     /// Returns the name of the method.
     pub fn name(&self) -> &'static str {
         let (_, name) = split_path(self.path);

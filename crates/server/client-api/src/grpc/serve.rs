@@ -12,7 +12,9 @@ use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as HttpMethod, Request, Response, StatusCode};
 use mainstay_connections::GrpcMessageReader;
 use mainstay_grpc::method::{Method, Rpc, RpcKind, route};
-use mainstay_grpc::{Code, MessageEncoding, PREFIX_BYTES, Status, encode_prefix, encode_trailers};
+use mainstay_grpc::{
+    Code, MessageEncoding, PREFIX_BYTES, Status, encode_prefix, encode_trailers, errors,
+};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
 use super::body::{ResponseBody, ResponseReceiver, StreamingCall};
@@ -87,9 +89,9 @@ where
 
     let read_result = with_timeout(timeout, pin!(read_request(service, &call, messages))).await;
     let message = match read_result {
-        Ok(Some(Ok(message))) => call.retain_request(message),
-        Ok(None) => Err(Status::internal("unexpected EOF")),
-        Ok(Some(Err(status))) | Err(status) => Err(status),
+        Some(Some(message)) => message.and_then(|message| call.retain_request(message)),
+        Some(None) => Err(Status::internal("unexpected EOF")),
+        None => Err(Status::deadline_exceeded()),
     };
 
     match message {
@@ -232,9 +234,21 @@ pub(crate) async fn run_unary<S: Service>(
 ) -> Result<(), Status> {
     let result = with_timeout(call.timeout, pin!(service.unary(call, message, out)))
         .await
-        .and_then(|result| result);
+        .unwrap_or_else(|| Err(timeout_status(call.method)));
     call_metrics.record_result(&result);
     result
+}
+
+/// Returns the status of a unary call that has reached the client's timeout.
+///
+/// A write may still be executed. If this member's clock is faster than the client's, Go's client
+/// would repeat it after `DeadlineExceeded`. Repeating a lock or campaign finds the same key.
+fn timeout_status(method: &Method) -> Status {
+    if method.is_read_only() || matches!(method.rpc, Rpc::Lock | Rpc::Campaign) {
+        Status::deadline_exceeded()
+    } else {
+        errors::TIMEOUT.status()
+    }
 }
 
 /// Initial buffer size of a unary response in bytes, enough for a header and a small value.
@@ -271,7 +285,8 @@ pub(crate) fn start_streaming_call<S: Service>(
     let requests = Box::new(requests);
     let handler = async move {
         let service_future = pin!(service.stream(call, requests, sink));
-        with_timeout(timeout, service_future).await.and_then(|result| result)
+        let result = with_timeout(timeout, service_future).await;
+        result.unwrap_or_else(|| Err(Status::deadline_exceeded()))
     };
 
     let streaming_call = StreamingCall::new(Box::pin(handler), receiver, call_metrics);
@@ -317,17 +332,15 @@ where
     }
 }
 
-/// Awaits `future`, subject to the client's timeout. The caller pins the future, because passing it
-/// by value would store a second copy in the state of this async function.
+/// Awaits `future`, or returns `None` at the client's timeout. The caller pins the future, because
+/// passing it by value would store a second copy in the state of this async function.
 async fn with_timeout<T>(
     timeout: Option<Duration>,
     future: Pin<&mut impl Future<Output = T>>,
-) -> Result<T, Status> {
+) -> Option<T> {
     match timeout {
-        None => Ok(future.await),
-        Some(timeout) => {
-            tokio::time::timeout(timeout, future).await.map_err(|_| Status::deadline_exceeded())
-        }
+        None => Some(future.await),
+        Some(timeout) => tokio::time::timeout(timeout, future).await.ok(),
     }
 }
 

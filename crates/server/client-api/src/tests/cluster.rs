@@ -146,7 +146,7 @@ fn member_promote_requires_learner_in_sync() {
 
         // The leader confirms its quorum before it checks the learner.
         follower.link().set_delivery(Delivery::Paused);
-        client.assert_call_waits(MEMBER_PROMOTE, &promote_request(0xd)).await;
+        client.assert_write_waits(MEMBER_PROMOTE, &promote_request(0xd)).await;
         follower.link().set_delivery(Delivery::Immediate);
 
         let _learner = server.start_learner(0xd, local_config());
@@ -316,7 +316,7 @@ fn lease_time_to_live_waits_for_applier_but_keepalive_does_not() {
         );
 
         let request = pb::LeaseTimeToLiveRequest { id: 1, keys: false };
-        client.assert_call_waits("/etcdserverpb.Lease/LeaseTimeToLive", &request).await;
+        client.assert_read_waits("/etcdserverpb.Lease/LeaseTimeToLive", &request).await;
 
         follower.link().set_delivery(Delivery::Immediate);
         assert_eq!(decode_ttl(renew_lease(&client, 2).await), 0);

@@ -257,7 +257,7 @@ fn malformed_message_returns_internal_error() {
 }
 
 #[test]
-fn grpc_timeout_fails_call_and_drops_handler() {
+fn grpc_timeout_fails_proposed_write_as_timed_out_and_drops_handler() {
     let server = TestMember::start();
     let _stall = server.stall_disk();
     run(async {
@@ -267,7 +267,8 @@ fn grpc_timeout_fails_call_and_drops_handler() {
         let body = grpc_frame(&put_request("k", "").encode_to_vec());
 
         let response = client.send(request, body).await;
-        response.assert_status(Code::DeadlineExceeded, "context deadline exceeded");
+        // Go's client would repeat the write after `DeadlineExceeded`.
+        response.assert_status(Code::Unavailable, "etcdserver: request timed out");
         wait_until(|| server.handle.proposals_pending() == 0).await;
     });
 }

@@ -159,7 +159,7 @@ fn gateway_maps_headers_to_grpc_metadata() {
         let HttpResponse { status, body: response, .. } =
             post_json_with_headers(&server.address(), "/v3/kv/put", timeout_header, hanging_put)
                 .await;
-        assert_eq!((status, &response["code"]), (504, &json!(4)));
+        assert_eq!((status, &response["code"]), (503, &json!(14)));
         wait_until(|| server.handle.proposals_pending() == 0).await;
     });
 }

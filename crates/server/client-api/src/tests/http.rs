@@ -122,7 +122,7 @@ fn stalled_wal_fails_readiness_but_not_liveness() {
         let client = GrpcClient::connect(&address).await;
         let failure = loop {
             // The check passes until a write has reached the WAL.
-            client.assert_call_waits("/etcdserverpb.KV/Put", &put_request("k", "v")).await;
+            client.assert_write_waits("/etcdserverpb.KV/Put", &put_request("k", "v")).await;
             let response = http_get(&address, "/readyz/linearizable_read").await;
             if response.status != 200 {
                 break response;

@@ -230,7 +230,7 @@ fn lists_reserve_nothing_while_they_wait_for_the_read_pool() {
             responses.push(read_response(response));
         }
 
-        fixture.client.assert_call_waits(RANGE, &range_all_request()).await;
+        fixture.client.assert_read_waits(RANGE, &range_all_request()).await;
         assert_eq!(fixture.budget.used_bytes(MemoryAccount::Responses), 0);
         drop(stall);
         for response in join_all(responses).await {

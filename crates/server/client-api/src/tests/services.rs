@@ -425,7 +425,7 @@ fn large_range_runs_on_read_pool() {
         assert_eq!(count_keys(range_request(500, "l")).await, 500);
         assert_eq!(count_keys(range_request(0, "k0100")).await, 100);
         assert_eq!(count_keys(range_request(0, "")).await, 1);
-        client.assert_call_waits(RANGE, &range_request(0, "l")).await;
+        client.assert_read_waits(RANGE, &range_request(0, "l")).await;
 
         drop(stall);
         assert_eq!(count_keys(range_request(0, "l")).await, 1001);
