@@ -33,8 +33,7 @@ use crate::grpc::{
     message_reader,
 };
 
-/// Timeout for connecting to a member, and for a call that waits for a connection. The value
-/// matches etcd's proxy.
+/// Timeout for connecting to a member. The value matches etcd's proxy.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial delay of the exponential backoff between attempts to connect to a member.
 const REDIAL_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -65,6 +64,8 @@ pub(crate) struct BackendCluster {
     keepalive_pings: Option<bool>,
     members: RefCell<Vec<Rc<BackendMember>>>,
     next_index: Cell<usize>,
+    /// Notified when any member has connected.
+    member_connected: Rc<Notify>,
     /// Accounts for the memory of responses until they have been copied for their clients.
     pub(crate) admission: Rc<ConnectionAdmission>,
 }
@@ -72,21 +73,13 @@ pub(crate) struct BackendCluster {
 struct BackendMember {
     endpoint: String,
     dialer: Dialer,
-    state: RefCell<ConnectionState>,
-    /// Notified when the connection state of any member changes. All members share it.
-    state_changed: Rc<Notify>,
+    /// The current connection, which may have closed since.
+    sender: RefCell<Option<SendRequest<ProxyBody>>>,
     task: RefCell<Option<AbortHandle>>,
 }
 
 /// A member and its connection.
 type SelectedMember = (Rc<BackendMember>, SendRequest<ProxyBody>);
-
-enum ConnectionState {
-    Dialing,
-    Connected(SendRequest<ProxyBody>),
-    /// The last connection attempt failed with this error message.
-    Failed(String),
-}
 
 impl Drop for BackendCluster {
     fn drop(&mut self) {
@@ -117,6 +110,7 @@ impl BackendCluster {
             keepalive_pings,
             members: RefCell::default(),
             next_index: Cell::new(0),
+            member_connected: Rc::default(),
             admission,
         };
         backend.set_endpoints(endpoints)?;
@@ -135,7 +129,8 @@ impl BackendCluster {
     /// reached different members. etcd's proxy also keeps to one member.
     pub(crate) fn metrics_endpoint(&self) -> Option<String> {
         let members = self.members.borrow();
-        let member = members.iter().find(|member| member.is_connected()).or(members.first())?;
+        let member =
+            members.iter().find(|member| member.open_sender().is_some()).or(members.first())?;
         Some(member.endpoint.clone())
     }
 
@@ -149,12 +144,6 @@ impl BackendCluster {
     /// Fails without changing anything if an endpoint or a certificate is invalid.
     pub(crate) fn set_endpoints(&self, endpoints: &[String]) -> Result<(), ConnectError> {
         let mut members = Vec::new();
-        let state_changed = self
-            .members
-            .borrow()
-            .first()
-            .map(|member| Rc::clone(&member.state_changed))
-            .unwrap_or_default();
         for endpoint in endpoints {
             let existing_member =
                 self.members.borrow().iter().find(|member| member.endpoint == *endpoint).cloned();
@@ -163,8 +152,7 @@ impl BackendCluster {
                 None => Rc::new(BackendMember {
                     endpoint: endpoint.clone(),
                     dialer: Dialer::new(endpoint, &self.options)?,
-                    state: RefCell::new(ConnectionState::Dialing),
-                    state_changed: Rc::clone(&state_changed),
+                    sender: RefCell::default(),
                     task: RefCell::default(),
                 }),
             });
@@ -174,8 +162,12 @@ impl BackendCluster {
             let mut task = member.task.borrow_mut();
             if task.is_none() {
                 tracing::info!(endpoint = member.endpoint, "added an endpoint");
-                let connection_loop =
-                    keep_connected(Rc::clone(member), self.options.clone(), self.keepalive_pings);
+                let connection_loop = keep_connected(
+                    Rc::clone(member),
+                    Rc::clone(&self.member_connected),
+                    self.options.clone(),
+                    self.keepalive_pings,
+                );
                 *task = Some(spawn_local(connection_loop).abort_handle());
             }
         }
@@ -189,58 +181,26 @@ impl BackendCluster {
         Ok(())
     }
 
-    /// Selects the next connected member in round-robin order. If none is connected, waits for
-    /// the connection attempts in progress.
-    async fn select_member(&self) -> Result<SelectedMember, Status> {
-        let wait_for_member = async {
-            loop {
-                // Subscribe before the check, so that no change is missed.
-                let state_changed =
-                    self.members.borrow().first().map(|member| Rc::clone(&member.state_changed));
-                let notification = state_changed.as_ref().map(|notify| notify.notified());
-                match self.try_select_member() {
-                    Ok(Some(member)) => return Ok(member),
-                    Ok(None) => {}
-                    Err(status) => return Err(status),
-                }
-                match notification {
-                    Some(notification) => notification.await,
-                    None => return Err(Status::new(Code::Unavailable, "there are no endpoints")),
-                }
+    /// Selects the next connected member in round-robin order.
+    ///
+    /// If there is none, it waits for as long as the client does, like etcd's proxy. An error would
+    /// fail writes during a short restart, and let clients retry without a pause.
+    async fn select_member(&self) -> SelectedMember {
+        loop {
+            if let Some(member) = self.try_select_member() {
+                return member;
             }
-        };
-
-        tokio::time::timeout(DIAL_TIMEOUT, wait_for_member).await.unwrap_or_else(|_| {
-            Err(Status::new(Code::Unavailable, "no member of the cluster responds"))
-        })
+            self.member_connected.notified().await;
+        }
     }
 
-    /// Returns the next connected member. If there is none, returns `None` while a connection
-    /// attempt is in progress, and `Unavailable` otherwise.
-    fn try_select_member(&self) -> Result<Option<SelectedMember>, Status> {
+    fn try_select_member(&self) -> Option<SelectedMember> {
         let members = self.members.borrow();
-        let mut last_error = String::new();
-        let mut is_dialing = false;
-        for _ in 0..members.len() {
+        (0..members.len()).find_map(|_| {
             let index = self.next_index.get() % members.len();
             self.next_index.set(index + 1);
-            match &*members[index].state.borrow() {
-                ConnectionState::Connected(sender) if !sender.is_closed() => {
-                    return Ok(Some((Rc::clone(&members[index]), sender.clone())));
-                }
-                // The connection is closed, but the member's task has not noticed yet.
-                ConnectionState::Connected(_) | ConnectionState::Dialing => is_dialing = true,
-                ConnectionState::Failed(error) => {
-                    last_error = format!("{}: {error}", members[index].endpoint)
-                }
-            }
-        }
-
-        if is_dialing {
-            return Ok(None);
-        }
-        let message = format!("no member of the cluster responds; {last_error}");
-        Err(Status::new(Code::Unavailable, message))
+            Some((Rc::clone(&members[index]), members[index].open_sender()?))
+        })
     }
 
     /// Sends a call to the next member that is available. If all turn it away, it waits for one of
@@ -248,17 +208,13 @@ impl BackendCluster {
     pub(crate) async fn send(
         &self,
         path: &str,
-        mut headers: HeaderMap,
+        headers: HeaderMap,
         body: ProxyBody,
     ) -> Result<Response<Incoming>, Status> {
+        // A stream of requests cannot be repeated. Nor may a member move a watch stream, because its
+        // clients have not asked for that, and a compaction could overtake them meanwhile.
         let member_count = self.members.borrow().len();
-        if member_count == 1 {
-            return Ok(self.send_to_next_member(path, headers, body).await?.1);
-        }
-
-        // A stream of requests cannot be repeated here. Its owner reopens it when it is closed.
-        let ProxyBody::Request { head, rest } = &body else {
-            headers.insert(failover::HEADER, HeaderValue::from_static("true"));
+        let (ProxyBody::Request { head, rest }, 2..) = (&body, member_count) else {
             return Ok(self.send_to_next_member(path, headers, body).await?.1);
         };
         for _ in 0..member_count {
@@ -300,7 +256,7 @@ impl BackendCluster {
         *request.headers_mut() = headers;
 
         loop {
-            let (member, mut sender) = self.select_member().await?;
+            let (member, mut sender) = self.select_member().await;
             *request.uri_mut() = request_uri(&member.dialer, path)
                 .map_err(|error| Status::internal(error.to_string()))?;
 
@@ -363,7 +319,7 @@ impl BackendCluster {
     /// on the next member.
     ///
     /// # Errors
-    /// Fails if the message is too large, the cluster rejects it, or no member is reachable.
+    /// Fails if the message is too large, the cluster rejects it, or the connection breaks.
     pub(crate) async fn send_unary(
         &self,
         path: &str,
@@ -457,58 +413,60 @@ pub(crate) fn extract_trailers(headers: &HeaderMap) -> ErrorTrailers {
 }
 
 impl BackendMember {
-    fn is_connected(&self) -> bool {
-        matches!(&*self.state.borrow(), ConnectionState::Connected(sender) if !sender.is_closed())
-    }
-
-    fn set_state(&self, state: ConnectionState) {
-        *self.state.borrow_mut() = state;
-        self.state_changed.notify_waiters();
+    /// Returns the connection, unless it is closed.
+    fn open_sender(&self) -> Option<SendRequest<ProxyBody>> {
+        self.sender.borrow().clone().filter(|sender| !sender.is_closed())
     }
 
     fn disconnect(&self) {
         if let Some(task) = self.task.take() {
             task.abort();
         }
-        self.set_state(ConnectionState::Failed("the endpoint is no longer used".to_owned()));
+        self.sender.take();
     }
 }
 
 /// Keeps a member connected until it is removed.
 async fn keep_connected(
     member: Rc<BackendMember>,
+    member_connected: Rc<Notify>,
     options: ClientOptions,
     keepalive_pings: Option<bool>,
 ) {
+    let endpoint = &member.endpoint;
     let mut redial_delay = REDIAL_DELAY_MIN;
+    let mut last_dial_error = None;
     loop {
         let started_at = Instant::now();
         let mut was_connection_stable = false;
-        let error = match connect(&member.dialer, &options, keepalive_pings).await {
+        match connect(&member.dialer, &options, keepalive_pings).await {
             Ok((sender, connection)) => {
-                member.set_state(ConnectionState::Connected(sender));
+                last_dial_error = None;
+                member.sender.replace(Some(sender));
+                member_connected.notify_waiters();
+
                 let result = connection.await;
+                member.sender.take();
                 was_connection_stable = started_at.elapsed() > REDIAL_DELAY_MAX;
                 let error = result
                     .err()
                     .map_or("the connection was closed".to_owned(), |error| error.to_string());
-                let endpoint = &member.endpoint;
                 tracing::warn!(endpoint, error, "lost the connection to a member");
-                error
             }
             Err(error) => {
+                // Clients only wait meanwhile, so the log must give the reason.
                 let error = error.to_string();
-                tracing::debug!(endpoint = member.endpoint, error, "a member does not respond");
-                error
+                if last_dial_error.as_ref() != Some(&error) {
+                    tracing::warn!(endpoint, error, "a member does not respond");
+                }
+                last_dial_error = Some(error);
             }
-        };
+        }
 
         // Redial immediately if the connection had been working for a while.
         if was_connection_stable {
             redial_delay = REDIAL_DELAY_MIN;
-            member.set_state(ConnectionState::Dialing);
         } else {
-            member.set_state(ConnectionState::Failed(error));
             tokio::time::sleep(redial_delay).await;
             redial_delay = (redial_delay * 2).min(REDIAL_DELAY_MAX);
         }
@@ -615,14 +573,13 @@ mod tests {
             assert_eq!(backend.metrics_endpoint().as_ref(), Some(&endpoints[0]));
 
             let members = backend.members.borrow().clone();
-            members[0].set_state(ConnectionState::Failed("connection refused".to_owned()));
-            members[1].set_state(ConnectionState::Connected(sender.clone()));
-            members[2].set_state(ConnectionState::Connected(sender));
+            members[1].sender.replace(Some(sender.clone()));
+            members[2].sender.replace(Some(sender));
 
             // Calls advance the round-robin order, which must not affect the choice.
             for _ in 0..endpoints.len() {
                 assert_eq!(backend.metrics_endpoint().as_ref(), Some(&endpoints[1]));
-                assert!(matches!(backend.try_select_member(), Ok(Some(_))));
+                assert!(backend.try_select_member().is_some());
             }
         };
         tokio::task::LocalSet::new().run_until(test).await;

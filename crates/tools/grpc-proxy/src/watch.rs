@@ -257,8 +257,8 @@ impl WatchProxy {
         let repeat_progress = async {
             loop {
                 tokio::time::sleep(PROGRESS_RETRY_INTERVAL).await;
-                if backend_stream.is_progress_pending.get() {
-                    self.with_coalescer(backend_stream, WatchCoalescer::request_progress);
+                if backend_stream.is_progress_pending.get() && !backend_requests.is_full() {
+                    self.with_coalescer(backend_stream, WatchCoalescer::repeat_progress_request);
                 }
             }
         };
@@ -477,7 +477,9 @@ impl WatchSubscriber {
                     self.move_to_dedicated_stream();
                 }
                 self.backend_stream.is_progress_pending.set(true);
-                self.watches.with_coalescer(&self.backend_stream, WatchCoalescer::request_progress);
+                self.watches.with_coalescer(&self.backend_stream, |coalescer| {
+                    coalescer.request_progress(client)
+                });
             }
             None => {}
         }

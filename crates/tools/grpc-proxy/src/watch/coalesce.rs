@@ -81,6 +81,9 @@ pub(super) struct ClientWatchers {
     next_auto_id: i64,
     /// The ID of the most recently requested watcher.
     last_requested_id: i64,
+    /// Number of progress requests without a response. The cluster may send more responses, because
+    /// the proxy repeats the requests.
+    unanswered_progress_requests: u64,
 }
 
 impl ClientWatchers {
@@ -171,12 +174,9 @@ impl WatchCoalescer {
     }
 
     /// Adds a client, with the watchers from its previous stream.
-    pub(super) fn add_client(&mut self, client: ClientId, watchers: ClientWatchers) {
-        let ClientWatchers { by_id, next_auto_id, last_requested_id } = watchers;
-        self.clients.insert(
-            client,
-            ClientWatchers { by_id: BTreeMap::new(), next_auto_id, last_requested_id },
-        );
+    pub(super) fn add_client(&mut self, client: ClientId, mut watchers: ClientWatchers) {
+        let by_id = std::mem::take(&mut watchers.by_id);
+        self.clients.insert(client, watchers);
         for (id, watcher) in by_id {
             self.attach_watcher(client, id, watcher);
         }
@@ -270,8 +270,14 @@ impl WatchCoalescer {
         self.respond(client, response);
     }
 
-    /// Requests progress for the whole stream, which must have only one client.
-    pub(super) fn request_progress(&mut self) {
+    /// Handles the progress request of a client, which must be the only one of the stream.
+    pub(super) fn request_progress(&mut self, client: ClientId) {
+        self.clients.entry(client).or_default().unanswered_progress_requests += 1;
+        self.repeat_progress_request();
+    }
+
+    /// Asks the cluster for the progress of the whole stream.
+    pub(super) fn repeat_progress_request(&mut self) {
         self.send_to_backend(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
@@ -314,22 +320,7 @@ impl WatchCoalescer {
         } else if !response.events.is_empty() {
             self.handle_events(response.watch_id, response);
         } else if response.watch_id == INVALID_WATCH_ID {
-            // The response to a progress request applies to all backend watches.
-            for backend_watch in self
-                .backend_watches
-                .values_mut()
-                .filter(|backend_watch| backend_watch.received_revision.is_some())
-            {
-                backend_watch.received_revision =
-                    backend_watch.received_revision.max(Some(self.header.revision));
-            }
-            for (&client, watchers) in &self.clients {
-                if !watchers.by_id.values().any(|watcher| watcher.is_ahead_of(self.header.revision))
-                {
-                    let response = ClientResponse { head: response.clone(), events: Bytes::new() };
-                    self.output.push(CoalescerOutput::Respond(client, response));
-                }
-            }
+            self.handle_stream_progress(&response);
         } else {
             self.handle_progress(response.watch_id, &response);
         }
@@ -564,6 +555,33 @@ impl WatchCoalescer {
         }
 
         self.try_merge_watch(id);
+    }
+
+    /// Handles the response to a progress request, which applies to all backend watches. Only a
+    /// client that has asked receives it, because others may crash on its watch ID.
+    fn handle_stream_progress(&mut self, response: &pb::WatchResponse) {
+        let revision = self.header.revision;
+        for backend_watch in self.backend_watches.values_mut() {
+            if let Some(received_revision) = &mut backend_watch.received_revision {
+                *received_revision = revision.max(*received_revision);
+            }
+        }
+
+        for (&client, watchers) in &mut self.clients {
+            // The cluster sent the response before it knew of an unconfirmed watch.
+            let is_covered = |watcher: &Watcher| {
+                let backend_watch = self.backend_watches.get(&watcher.backend_watch_id);
+                let is_confirmed =
+                    backend_watch.is_some_and(|watch| watch.received_revision.is_some());
+                (is_confirmed || !watcher.is_created) && !watcher.is_ahead_of(revision)
+            };
+            if watchers.unanswered_progress_requests > 0 && watchers.by_id.values().all(is_covered)
+            {
+                watchers.unanswered_progress_requests -= 1;
+                let response = ClientResponse { head: response.clone(), events: Bytes::new() };
+                self.output.push(CoalescerOutput::Respond(client, response));
+            }
+        }
     }
 
     /// Merges watch `id` into an identical synced watch that is not ahead of it, if there is one:

@@ -6,6 +6,7 @@ use mainstay_proto::Message as _;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_testing::gate_or_soak;
 use mainstay_types::KeyRange;
+use mainstay_watch_protocol::{Rule, Server, StoreHistory, StreamChecker};
 
 use super::*;
 
@@ -25,31 +26,39 @@ impl XorShift64 {
 /// events in batches.
 #[derive(Default)]
 struct SimulatedCluster {
-    /// The one-byte key written at each revision, starting at revision 1.
-    keys: Vec<u8>,
-    /// Events before this revision are compacted.
-    compact_revision: i64,
+    /// Each revision writes a one-byte key.
+    history: StoreHistory,
+    /// Whether a batch of past events has the store's revision in its header, as in upstream etcd.
+    has_early_headers: bool,
     /// The key range and next revision of each watch, by watch ID.
     watches: BTreeMap<i64, (KeyRange, i64)>,
+    /// The watches that a compaction has ended, and that the proxy has yet to cancel.
+    terminated_watches: BTreeSet<i64>,
     requests: VecDeque<pb::WatchRequest>,
     responses: VecDeque<pb::WatchResponse>,
 }
 
 impl SimulatedCluster {
     fn revision(&self) -> i64 {
-        self.keys.len() as i64
+        self.history.revision
+    }
+
+    fn put(&mut self, key: u8) {
+        let mod_revision = self.revision() + 1;
+        let kv = KeyValue { key: vec![key].into(), mod_revision, ..Default::default() };
+        let event = Event { kv: Some(kv), ..Default::default() };
+        self.history.record_revision(mod_revision, vec![event]);
     }
 
     fn empty_response(&self, watch_id: i64) -> pb::WatchResponse {
-        let header = pb::ResponseHeader { revision: self.revision(), ..Default::default() };
-        pb::WatchResponse { header: Some(header), watch_id, ..Default::default() }
+        empty_response_at(watch_id, self.revision())
     }
 
-    fn matching_revisions(&self, range: &KeyRange, start_revision: i64) -> Vec<i64> {
-        (1..)
-            .zip(&self.keys)
-            .filter(|(revision, key)| *revision >= start_revision && range.contains(&[**key]))
-            .map(|(revision, _)| revision)
+    fn matching_events(&self, range: &KeyRange, start_revision: i64) -> Vec<Event> {
+        (start_revision..=self.revision())
+            .flat_map(|revision| self.history.events(revision).unwrap_or_default())
+            .filter(|event| event.kv.as_ref().is_some_and(|kv| range.contains(&kv.key)))
+            .cloned()
             .collect()
     }
 
@@ -68,6 +77,7 @@ impl SimulatedCluster {
                 self.responses.push_back(response);
             }
             Some(RequestUnion::CancelRequest(request)) => {
+                self.terminated_watches.remove(&request.watch_id);
                 if self.watches.remove(&request.watch_id).is_some() {
                     let response = pb::WatchResponse {
                         canceled: true,
@@ -76,67 +86,102 @@ impl SimulatedCluster {
                     self.responses.push_back(response);
                 }
             }
-            Some(RequestUnion::ProgressRequest(_)) | None => {}
+            Some(RequestUnion::ProgressRequest(_)) => self.send_stream_progress(),
+            None => {}
         }
+    }
+
+    /// Notifies the whole stream of the current revision, if all watches have reached it.
+    fn send_stream_progress(&mut self) {
+        let is_synced = |(range, next_revision): &(KeyRange, i64)| {
+            *next_revision <= self.revision() + 1
+                && self.matching_events(range, *next_revision).is_empty()
+        };
+        if self.has_compacted_watch() || !self.watches.values().all(is_synced) {
+            return;
+        }
+
+        for (_, next_revision) in self.watches.values_mut() {
+            *next_revision = self.history.revision + 1;
+        }
+        self.responses.push_back(self.empty_response(INVALID_WATCH_ID));
+    }
+
+    fn has_compacted_watch(&self) -> bool {
+        let mut next_revisions = self.watches.values().map(|(_, next_revision)| *next_revision);
+        !self.terminated_watches.is_empty()
+            || next_revisions.any(|revision| revision < self.history.compact_revision)
     }
 
     /// Sends up to three events to a watch, or a progress response.
     fn send_events(&mut self, id: i64) {
         let Some((range, next_revision)) = self.watches.get(&id).cloned() else { return };
-        if next_revision < self.compact_revision {
-            let compact_revision = self.compact_revision;
+        let compact_revision = self.history.compact_revision;
+        if next_revision < compact_revision {
             let response =
                 pb::WatchResponse { canceled: true, compact_revision, ..self.empty_response(id) };
             self.responses.push_back(response);
             self.watches.remove(&id);
+            self.terminated_watches.insert(id);
             return;
         }
 
-        let revisions: Vec<i64> =
-            self.matching_revisions(&range, next_revision).into_iter().take(3).collect();
-        let event_at = |revision: &i64| {
-            let key = vec![self.keys[*revision as usize - 1]].into();
-            Event {
-                kv: Some(KeyValue { key, mod_revision: *revision, ..Default::default() }),
-                ..Default::default()
-            }
-        };
-
-        let events = revisions.iter().map(event_at).collect();
-        let next_revision = revisions
-            .last()
-            .map_or(next_revision.max(self.revision() + 1), |last_revision| last_revision + 1);
-        self.responses.push_back(pb::WatchResponse { events, ..self.empty_response(id) });
-        self.watches.insert(id, (range, next_revision));
+        let mut events = self.matching_events(&range, next_revision);
+        events.truncate(3);
+        let last_revision = events.last().map_or(self.revision(), event_revision);
+        let header_revision = if self.has_early_headers { self.revision() } else { last_revision };
+        let response = pb::WatchResponse { events, ..empty_response_at(id, header_revision) };
+        self.responses.push_back(response);
+        self.watches.insert(id, (range, next_revision.max(last_revision + 1)));
     }
 }
 
-/// Events that a client has received for one watcher.
-struct ClientWatcher {
-    range: KeyRange,
-    /// The requested start revision or, without one, the revision after the `created` response.
-    start_revision: Option<i64>,
-    revisions: Vec<i64>,
+fn empty_response_at(watch_id: i64, revision: i64) -> pb::WatchResponse {
+    let header = pb::ResponseHeader { revision, ..Default::default() };
+    pb::WatchResponse { header: Some(header), watch_id, ..Default::default() }
 }
 
-#[derive(Default)]
 struct SimulatedClient {
-    watchers: BTreeMap<i64, ClientWatcher>,
+    checker: StreamChecker,
+    /// The watchers that have been created and not canceled.
+    watch_ids: BTreeSet<i64>,
     /// The client's watchers while it is detached from the coalescer.
     detached_watchers: Option<ClientWatchers>,
-    next_id: i64,
+}
+
+impl SimulatedClient {
+    fn new() -> SimulatedClient {
+        let checker = StreamChecker::new(Server::Mainstay);
+        SimulatedClient { checker, watch_ids: BTreeSet::new(), detached_watchers: None }
+    }
 }
 
 struct CoalescerSimulation {
+    seed: u64,
     rng: XorShift64,
     coalescer: WatchCoalescer,
     cluster: SimulatedCluster,
     clients: BTreeMap<ClientId, SimulatedClient>,
     /// Number of watchers that were canceled because their revisions are compacted.
     compacted_watchers: usize,
+    /// Number of responses to progress requests.
+    stream_notifications: usize,
 }
 
 impl CoalescerSimulation {
+    fn new(seed: u64) -> CoalescerSimulation {
+        let has_early_headers = seed.is_multiple_of(2);
+        CoalescerSimulation {
+            seed,
+            rng: XorShift64(seed),
+            coalescer: WatchCoalescer::default(),
+            cluster: SimulatedCluster { has_early_headers, ..SimulatedCluster::default() },
+            clients: (0..4).map(|client| (client, SimulatedClient::new())).collect(),
+            compacted_watchers: 0,
+            stream_notifications: 0,
+        }
+    }
+
     fn deliver_output(&mut self) {
         for output in self.coalescer.take_output() {
             match output {
@@ -150,84 +195,81 @@ impl CoalescerSimulation {
     }
 
     fn receive_response(&mut self, client: ClientId, response: &ClientResponse) {
+        let mut message = response.head.clone();
+        message.merge(response.events.clone()).expect("events are valid");
+
         let client_state = self.clients.get_mut(&client).expect("the client exists");
-        let watcher =
-            client_state.watchers.get_mut(&response.head.watch_id).expect("the watch ID is known");
-
-        if response.head.created {
-            let next_revision = response.head.header.expect("responses have a header").revision + 1;
-            assert!(watcher.revisions.is_empty(), "events arrived before the created response");
-            watcher.start_revision.get_or_insert(next_revision);
+        if let Err(violation) = client_state.checker.check_response(&self.cluster.history, &message)
+        {
+            // The proxy forwards the headers of the cluster, but must not rely on them.
+            let is_forwarded =
+                self.cluster.has_early_headers && violation.rule == Rule::HeadersMatchEvents;
+            assert!(is_forwarded, "seed {}, client {client}: {violation}", self.seed);
         }
 
-        if response.head.compact_revision > 0 {
-            let start_revision = watcher.start_revision.expect("the watcher was created");
-            assert!(
-                start_revision < response.head.compact_revision,
-                "canceled a watcher that needs no compacted revision"
-            );
-            client_state.watchers.remove(&response.head.watch_id);
-            self.compacted_watchers += 1;
-            return;
+        if message.canceled {
+            client_state.watch_ids.remove(&message.watch_id);
+        } else if message.created {
+            client_state.watch_ids.insert(message.watch_id);
         }
+        self.compacted_watchers += usize::from(message.compact_revision > 0);
+        self.stream_notifications += usize::from(message.watch_id == INVALID_WATCH_ID);
+    }
 
-        let events =
-            pb::WatchResponse::decode(response.events.clone()).expect("events are valid").events;
-        watcher.revisions.extend(events.iter().map(event_revision));
+    fn send_request(&mut self, client: ClientId, request: RequestUnion) {
+        let client_state = self.clients.get_mut(&client).expect("the client exists");
+        client_state.checker.record_request(request.clone());
+        match request {
+            RequestUnion::CreateRequest(create) => self.coalescer.create_watcher(client, create),
+            RequestUnion::CancelRequest(cancel) => {
+                self.coalescer.cancel_watcher(client, cancel.watch_id);
+            }
+            RequestUnion::ProgressRequest(_) => self.coalescer.request_progress(client),
+        }
     }
 
     fn create_random_watcher(&mut self, client: ClientId) {
-        let key = vec![b'a' + self.rng.next_below(3) as u8];
-        let range_end = if self.rng.next_below(2) == 0 { vec![] } else { vec![key[0] + 2] };
+        // Nothing writes the key `z`.
+        let key = b"abcz"[self.rng.next_below(4) as usize];
+        let range_end = if self.rng.next_below(2) == 0 { vec![] } else { vec![key + 2] };
         let start_revision = match self.rng.next_below(2) {
             0 => 0,
             _ => 1 + self.rng.next_below(self.cluster.revision() as u64 + 3) as i64,
         };
 
-        let client_state = self.clients.get_mut(&client).expect("the client exists");
-        let range = KeyRange::from_wire(key.clone().into(), range_end.clone().into());
-        let watcher = ClientWatcher {
-            range,
-            start_revision: (start_revision != 0).then_some(start_revision),
-            revisions: vec![],
+        let request = pb::WatchCreateRequest {
+            key: vec![key].into(),
+            range_end: range_end.into(),
+            start_revision,
+            progress_notify: self.rng.next_below(2) == 0,
+            ..Default::default()
         };
-        client_state.watchers.insert(client_state.next_id, watcher);
-        client_state.next_id += 1;
-
-        let key = key.into();
-        let range_end = range_end.into();
-        let request =
-            pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-        self.coalescer.create_watcher(client, request);
+        self.send_request(client, RequestUnion::CreateRequest(request));
     }
 
-    /// Cancels a client's first watcher, and checks that its events so far have no gaps.
     fn cancel_first_watcher(&mut self, client: ClientId) {
-        let client_state = self.clients.get_mut(&client).expect("the client exists");
-        let Some((&id, _)) = client_state.watchers.first_key_value() else { return };
-        self.coalescer.cancel_watcher(client, id);
-        self.deliver_output();
+        let Some(&watch_id) = self.clients[&client].watch_ids.first() else { return };
+        self.send_request(client, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+    }
 
-        let watcher = self
-            .clients
-            .get_mut(&client)
-            .and_then(|client_state| client_state.watchers.remove(&id));
-        let ClientWatcher { range, start_revision, revisions } =
-            watcher.expect("the watcher exists");
-        let expected_revisions =
-            start_revision.map_or(vec![], |start| self.cluster.matching_revisions(&range, start));
-        assert!(expected_revisions.starts_with(&revisions), "{expected_revisions:?} {revisions:?}");
+    /// Requests progress for the first client. The proxy would give it a stream of its own, but
+    /// sharing one shows that the response reaches no other client.
+    fn request_progress(&mut self) {
+        if self.can_send(0) {
+            self.send_request(0, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        }
+    }
+
+    /// Returns whether the proxy would read the next request of `client`.
+    fn can_send(&self, client: ClientId) -> bool {
+        self.clients[&client].detached_watchers.is_none()
+            && !self.coalescer.has_pending_create(client)
     }
 
     fn run_random_step(&mut self) {
         let client = self.rng.next_below(4);
-        let is_detached = self
-            .clients
-            .get(&client)
-            .is_some_and(|client_state| client_state.detached_watchers.is_some());
-
         match self.rng.next_below(16) {
-            0..4 => self.cluster.keys.push(b'a' + self.rng.next_below(5) as u8),
+            0..4 => self.cluster.put(b'a' + self.rng.next_below(5) as u8),
             4..8 => self.cluster.handle_request(),
             8..10 => {
                 let watch_id =
@@ -239,8 +281,8 @@ impl CoalescerSimulation {
                     self.coalescer.handle_response(response);
                 }
             }
-            12 if !is_detached => self.create_random_watcher(client),
-            13 if !is_detached => self.cancel_first_watcher(client),
+            12 if self.can_send(client) => self.create_random_watcher(client),
+            13 if self.can_send(client) => self.cancel_first_watcher(client),
             14 => match self
                 .clients
                 .get_mut(&client)
@@ -259,8 +301,11 @@ impl CoalescerSimulation {
                 0 | 1 => self.reconnect(),
                 2 => {
                     let revision = self.rng.next_below(self.cluster.revision() as u64 + 1) as i64;
-                    self.cluster.compact_revision = self.cluster.compact_revision.max(revision);
+                    let history = &mut self.cluster.history;
+                    history.compact_revision = history.compact_revision.max(revision);
                 }
+                3..7 => self.request_progress(),
+                7..10 => self.coalescer.repeat_progress_request(),
                 _ => {}
             },
             _ => {}
@@ -269,9 +314,8 @@ impl CoalescerSimulation {
     }
 
     fn reconnect(&mut self) {
-        let keys = std::mem::take(&mut self.cluster.keys);
-        let compact_revision = self.cluster.compact_revision;
-        self.cluster = SimulatedCluster { keys, compact_revision, ..SimulatedCluster::default() };
+        let SimulatedCluster { history, has_early_headers, .. } = std::mem::take(&mut self.cluster);
+        self.cluster = SimulatedCluster { history, has_early_headers, ..Default::default() };
         self.coalescer.resume_watches();
     }
 
@@ -285,7 +329,7 @@ impl CoalescerSimulation {
 
         // Each iteration sends every watch at least one of its remaining events, so this many
         // iterations deliver the whole history.
-        for _ in 0..self.cluster.keys.len() + 8 {
+        for _ in 0..self.cluster.revision() + 8 {
             self.deliver_output();
             while !self.cluster.requests.is_empty() {
                 self.cluster.handle_request();
@@ -303,32 +347,20 @@ impl CoalescerSimulation {
 }
 
 #[test]
-fn coalesced_watchers_receive_events_exactly_once_and_in_order() {
+fn coalesced_streams_follow_watch_protocol() {
     let mut shared_count = 0;
     let mut compacted_count = 0;
+    let mut notification_count = 0;
     for seed in 1..=gate_or_soak(500, 2_000) {
-        let clients = (0..4).map(|client_id| (client_id, SimulatedClient::default())).collect();
-        let coalescer = WatchCoalescer::default();
-        let rng = XorShift64(seed);
-        let cluster = SimulatedCluster::default();
-        let mut simulation =
-            CoalescerSimulation { rng, coalescer, cluster, clients, compacted_watchers: 0 };
-
-        for _ in 0..300 {
+        let mut simulation = CoalescerSimulation::new(seed);
+        for _ in 0..500 {
             simulation.run_random_step();
         }
         simulation.run_until_synced();
 
         for (client, client_state) in &simulation.clients {
-            for (id, watcher) in &client_state.watchers {
-                let start_revision = watcher.start_revision.expect("the watcher was created");
-                let expected_revisions =
-                    simulation.cluster.matching_revisions(&watcher.range, start_revision);
-                assert_eq!(
-                    watcher.revisions, expected_revisions,
-                    "seed {seed}, client {client}, watcher {id}"
-                );
-            }
+            let result = client_state.checker.check_complete(&simulation.cluster.history);
+            assert_eq!(result, Ok(()), "seed {seed}, client {client}");
         }
 
         // All watchers have caught up, so identical watchers share one backend watch.
@@ -342,14 +374,12 @@ fn coalesced_watchers_receive_events_exactly_once_and_in_order() {
 
         shared_count += watcher_count - backend_watch_count;
         compacted_count += simulation.compacted_watchers;
+        notification_count += simulation.stream_notifications;
     }
 
-    // Make sure that the random runs exercised both sharing and compaction.
-    let min_count = gate_or_soak(200, 1_000);
-    assert!(
-        shared_count > min_count && compacted_count > min_count,
-        "{shared_count} {compacted_count}"
-    );
+    // Make sure that the random runs exercised sharing, compaction and progress requests.
+    let counts = [shared_count, compacted_count, notification_count];
+    assert!(counts.iter().all(|count| *count > gate_or_soak(200, 1_000)), "{counts:?}");
 }
 
 fn create_request(key: &'static str, watch_id: i64) -> pb::WatchCreateRequest {
@@ -518,10 +548,7 @@ fn resumed_watch_starts_one_revision_early_unless_compacted() {
         };
         coalescer.take_output().into_iter().filter_map(extract_start_revision).collect()
     };
-    let response_at = |revision| {
-        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }
-            .empty_response(1)
-    };
+    let response_at = |revision| empty_response_at(1, revision);
 
     let mut coalescer = WatchCoalescer::default();
     coalescer.create_watcher(1, create_request("a", 0));
@@ -543,10 +570,7 @@ fn resumed_watch_starts_one_revision_early_unless_compacted() {
 
 #[test]
 fn progress_from_lagging_member_does_not_rewind_watcher() {
-    let response_at = |revision| {
-        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }
-            .empty_response(1)
-    };
+    let response_at = |revision| empty_response_at(1, revision);
     let mut coalescer = WatchCoalescer::default();
     let request = pb::WatchCreateRequest {
         start_revision: 18,
@@ -555,6 +579,7 @@ fn progress_from_lagging_member_does_not_rewind_watcher() {
     };
     coalescer.create_watcher(1, request);
     coalescer.handle_response(pb::WatchResponse { created: true, ..response_at(6) });
+    coalescer.request_progress(1);
     coalescer.take_output();
 
     for (revision, expected_response_count) in [(16, 0), (17, 2)] {
@@ -565,4 +590,25 @@ fn progress_from_lagging_member_does_not_rewind_watcher() {
         coalescer.handle_response(response_at(revision));
         assert_eq!(take_responses(&mut coalescer).len(), expected_response_count);
     }
+}
+
+/// The cluster sent the notification before it knew the new watch, so it does not cover its events.
+#[test]
+fn stream_progress_is_withheld_while_resumed_watch_is_unconfirmed() {
+    let mut coalescer = WatchCoalescer::default();
+    coalescer.create_watcher(1, create_request("a", 0));
+    coalescer.handle_response(pb::WatchResponse { created: true, ..empty_response_at(1, 3) });
+    coalescer.request_progress(1);
+
+    let watchers = coalescer.remove_client(1);
+    let event = Event {
+        kv: Some(KeyValue { key: "a".into(), mod_revision: 4, ..Default::default() }),
+        ..Default::default()
+    };
+    coalescer.handle_response(pb::WatchResponse { events: vec![event], ..empty_response_at(1, 4) });
+    coalescer.add_client(1, watchers);
+    coalescer.take_output();
+
+    coalescer.handle_response(empty_response_at(INVALID_WATCH_ID, 4));
+    assert!(take_responses(&mut coalescer).is_empty());
 }
