@@ -1,9 +1,12 @@
-//! Simulated clients that watch keys through any member and request progress notifications.
+//! Simulated clients that watch keys through any member, request progress notifications, and resume
+//! the streams that a member moves.
 
 use mainstay_env::Rng as _;
+use mainstay_member_runtime::WatchCommand;
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_types::KeyRange;
-use mainstay_watch::{CreateWatcher, WatchFilters, WatchResponseBody};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_watch::NO_WATCHER;
+use pb::watch_create_request::FilterType;
 
 use crate::checkers::watch::{WatchChecker, WatchStreamState};
 use crate::checkers::watch_progress::WatchProgressChecker;
@@ -16,20 +19,32 @@ use crate::world::World;
 impl World {
     pub(crate) fn start_watchers(&mut self) {
         for index in 0..self.ctx.plan.watcher_count {
-            let watches_idle_key = self.ctx.rng.one_in(4);
-            let range = match index {
-                _ if watches_idle_key => KeyRange::single("quiet".into()),
-                0 => KeyRange::from_wire("\0".into(), "\0".into()),
-                1 => KeyRange::from_wire("k00".into(), "k04".into()),
-                _ => KeyRange::single("k01".into()),
+            let polls_progress = self.ctx.rng.one_in(4);
+            let (key, range_end) = match index {
+                _ if polls_progress || self.ctx.rng.one_in(8) => ("quiet", ""),
+                0 => ("\0", "\0"),
+                1 => ("k00", "k04"),
+                _ => ("k01", ""),
+            };
+            let filters = match self.ctx.rng.below(12) {
+                0 => vec![FilterType::Noput as i32],
+                1 => vec![FilterType::Nodelete as i32],
+                _ => Vec::new(),
             };
 
-            let prev_kv = self.ctx.rng.one_in(2);
-            let checker = WatchChecker { range, prev_kv, next_revision: 0, event_count: 0 };
+            let checker = WatchChecker::new(pb::WatchCreateRequest {
+                key: key.into(),
+                range_end: range_end.into(),
+                filters,
+                prev_kv: self.ctx.rng.one_in(2),
+                progress_notify: !polls_progress && self.ctx.rng.one_in(2),
+                fragment: self.ctx.rng.one_in(4),
+                ..Default::default()
+            });
             self.watchers.push(Watcher {
                 checker,
                 connection: None,
-                progress: watches_idle_key.then(WatchProgressChecker::default),
+                progress: polls_progress.then(WatchProgressChecker::default),
             });
             self.ctx.schedule.push_after(2 * SECOND, Event::Watcher(index));
         }
@@ -70,39 +85,58 @@ impl World {
 
         for response in process.take_watch_responses(&mut self.ctx, stream) {
             self.ctx.log(|| format!("watcher {index} gets {response:?}"));
-            let stream_state =
-                watcher.checker.check_response(&self.ctx.checkers.kv, node_id, &response);
-            if let (WatchResponseBody::Progress, Some(progress)) =
-                (&response.body, &mut watcher.progress)
-            {
+            let history = self.ctx.checkers.kv.history();
+            let stream_state = watcher.checker.check_response(history, node_id, &response);
+            if let (NO_WATCHER, Some(progress)) = (response.watch_id, &mut watcher.progress) {
                 *progress = WatchProgressChecker::default();
             }
             // Later linearizable reads must return at least this revision.
             self.ctx.checkers.max_seen_revision =
                 self.ctx.checkers.max_seen_revision.max(response.revision);
-            if stream_state == WatchStreamState::Canceled {
-                self.ctx.stats.increment("watchers overtaken by compactions");
-                process.close_watch(stream);
-                watcher.connection = None;
-                return;
-            }
+            self.ctx.stats.increment(match stream_state {
+                WatchStreamState::Open => continue,
+                WatchStreamState::Compacted => "watchers overtaken by compactions",
+                WatchStreamState::Moved => "watch streams moved",
+            });
+            process.close_watch(stream);
+            watcher.connection = None;
+            return;
         }
+        self.send_watcher_commands(index);
+    }
+
+    /// Lets a connected watcher request progress, be moved, or close its stream.
+    fn send_watcher_commands(&mut self, index: usize) {
+        let watcher = &mut self.watchers[index];
+        let Some(WatchConnection { node_id, stream, .. }) = watcher.connection else { return };
+        let node = self.nodes.get_mut(&node_id);
+        let Some(process) = node.and_then(|node| node.process.as_mut()) else { return };
 
         if let Some(progress) = &mut watcher.progress {
             let member = &process.member;
             progress.check_not_overdue(member.handle.revision(), member.synced_watch_revision());
-            let is_sent = process.request_watch_progress(&mut self.ctx, stream);
+            let is_sent = process.send_watch_command(&mut self.ctx, stream, WatchCommand::Progress);
             if is_sent {
                 progress.record_request();
+                watcher.checker.record_progress_request();
             }
         }
 
         match self.ctx.rng.below(if watcher.progress.is_some() { 400 } else { 40 }) {
-            0 | 1 => _ = process.request_watch_progress(&mut self.ctx, stream),
+            0 | 1 => {
+                let command = WatchCommand::Progress;
+                let is_sent = process.send_watch_command(&mut self.ctx, stream, command);
+                if is_sent {
+                    watcher.checker.record_progress_request();
+                }
+            }
             // Do not reconnect during recovery, because that would mask a stuck stream.
             2 if !self.is_recovering => {
                 process.close_watch(stream);
                 watcher.connection = None;
+            }
+            3 if !self.is_recovering => {
+                process.send_watch_command(&mut self.ctx, stream, WatchCommand::Move);
             }
             _ => {}
         }
@@ -121,7 +155,7 @@ impl World {
         if let Some(progress) = progress {
             // Start at the current revision, because a watcher that is ahead of the member would
             // get no progress notification.
-            checker.next_revision = 0;
+            checker.request.start_revision = 0;
             *progress = WatchProgressChecker::default();
             if self.ctx.plan.stallable_threads.contains(&PartName::Watch) && self.ctx.rng.one_in(2)
             {
@@ -136,15 +170,7 @@ impl World {
             }
         }
 
-        let create_request = CreateWatcher {
-            range: checker.range.clone(),
-            start_revision: checker.next_revision,
-            filters: WatchFilters::default(),
-            prev_kv: checker.prev_kv,
-            progress_notify: index == 0 && progress.is_none(),
-            fragment: false,
-            watch_id: 0,
-        };
+        let create_request = checker.begin_stream();
         self.ctx.stats.increment("watches begun");
         let incarnation = process.incarnation;
         let stream = process.open_watch(&mut self.ctx, create_request);

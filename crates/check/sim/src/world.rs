@@ -326,7 +326,7 @@ impl World {
             && self
                 .watchers
                 .iter()
-                .all(|watcher| watcher.checker.is_up_to_date(&self.ctx.checkers.kv));
+                .all(|watcher| watcher.checker.is_up_to_date(self.ctx.checkers.kv.history()));
         if !has_converged || leader.is_none() || !are_clients_finished {
             return false;
         }
@@ -352,7 +352,7 @@ impl World {
         );
 
         for watcher in &self.watchers {
-            let next_revision = watcher.checker.next_revision;
+            let next_revision = watcher.checker.request.start_revision;
             let connection = watcher
                 .connection
                 .map(|connection| (connection.node_id, connection.incarnation, connection.stream));

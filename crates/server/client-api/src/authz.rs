@@ -235,8 +235,8 @@ pub(crate) async fn authenticate(member: &LocalMember, call: &RpcCall) -> Result
     }
 
     match caller::identify(member, call).await {
-        // Return a temporary error even on a stream that is authorized per message, so that the
-        // client reconnects. Treating the client as anonymous would cancel its watchers.
+        // Return a temporary error even for a call that is authorized per message. Treating the
+        // client as anonymous would turn it into a permanent one.
         Err(status) if status.code == mainstay_grpc::Code::Unavailable => Err(status),
         Err(_) if call.method.access == AccessLevel::PerMessage => Ok(Caller::anonymous()),
         result => result,

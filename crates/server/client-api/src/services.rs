@@ -53,7 +53,6 @@ use crate::grpc::Service;
 use crate::local_member::LocalMember;
 use crate::metrics::{ApiVersionCallCounters, MetricsRegistry};
 use observation::CallObservation;
-use watch_failover::FailoverRequests;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
 #[derive(Clone)]
@@ -257,7 +256,10 @@ impl Services {
             | Rpc::ChangeSettings => {
                 self.serve_insight_call(caller, call.method.rpc, request, out).await
             }
-            Rpc::Authenticate => self.authenticate(call, request, out).await,
+            Rpc::Authenticate => {
+                call.client.has_tried_login.set(true);
+                self.authenticate(call, request, out).await
+            }
             Rpc::AuthStatus
             | Rpc::AuthEnable
             | Rpc::AuthDisable
@@ -324,7 +326,7 @@ impl Services {
             });
         }
 
-        let can_fail_over = call.can_fail_over();
+        let is_movable = call.can_resume_watchers();
         let audit_log = self.0.audit_log.clone();
         let client_name = call.client.insight_name(&caller.identity().user, &self.0.insight);
         let new_stream_auth =
@@ -334,8 +336,9 @@ impl Services {
         match rpc {
             Rpc::Watch => {
                 let stream_auth = new_stream_auth();
-                let requests = FailoverRequests::new(requests, self.member(), can_fail_over);
-                Box::pin(async move { self.watch(stream_auth, requests, responses).await })
+                Box::pin(
+                    async move { self.watch(is_movable, stream_auth, requests, responses).await },
+                )
             }
             Rpc::LeaseKeepAlive => {
                 let stream_auth = new_stream_auth();
@@ -474,7 +477,12 @@ impl Service for Services {
             pending_record.wait_for_capacity().await;
         }
 
-        let caller = self.check_call(&call, false, &mut pending_record).await;
+        // The check has no timeout, and may wait for this member to apply the caller's login.
+        let caller = tokio::select! {
+            biased;
+            caller = self.check_call(&call, false, &mut pending_record) => caller,
+            status = self.wait_for_stream_end(call.method.rpc, call.requires_leader()) => Err(status),
+        };
         let result = match caller {
             Ok(caller) => {
                 // These streams are audited per message rather than per call.
@@ -542,8 +550,16 @@ impl Services {
         tokio::select! {
             biased;
             result = handler => services.count_receive_failure(rpc, result),
-            status = services.wait_for_stream_shutdown(rpc) => Err(status),
-            () = services.wait_for_leader_loss(), if requires_leader => Err(errors::NO_LEADER.status()),
+            status = services.wait_for_stream_end(rpc, requires_leader) => Err(status),
+        }
+    }
+
+    /// Waits until the member must close a stream, and returns the status to close it with.
+    async fn wait_for_stream_end(&self, rpc: Rpc, requires_leader: bool) -> Status {
+        tokio::select! {
+            biased;
+            status = self.wait_for_stream_shutdown(rpc) => status,
+            () = self.wait_for_leader_loss(), if requires_leader => errors::NO_LEADER.status(),
         }
     }
 }

@@ -68,6 +68,8 @@ pub enum WatchCommand {
     },
     /// Request a progress notification that covers all of the stream's watchers.
     Progress,
+    /// Close the stream for its client to resume elsewhere, if [`WatchHub::move_stream`] allows it.
+    Move,
 }
 
 impl WatchCommand {
@@ -773,6 +775,7 @@ impl HubWorker {
                 }
                 self.hub.request_progress(stream, &mut self.host);
             }
+            WatchCommand::Move => self.hub.move_stream(stream, &mut self.host),
         }
 
         if let Some(outbox) = self.host.outboxes.get(&stream) {

@@ -194,7 +194,7 @@ impl WatchHub {
             self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
         let slots: Vec<u32> = waiters
             .iter()
-            .filter(|waiter| self.is_awaiting_read(waiter.slot, waiter.serial))
+            .filter(|waiter| self.is_catching_up(waiter.slot, waiter.serial))
             .map(|waiter| waiter.slot)
             .collect();
 

@@ -25,6 +25,10 @@ use crate::index::{EventPosition, EventPositions, GroupPosition, WatcherIndex};
 use crate::recent::RecentBatches;
 use crate::response::{EncodedEvents, WatchReply, WatchResponseBody};
 
+/// Minimum time between two rounds of canceling new watchers that start at a compacted revision.
+/// Many clients repeat such a request without a pause, and rely on etcd taking this long.
+const COMPACTED_CANCEL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Identifies a watch stream. The caller chooses the number and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchStreamId(pub u64);
@@ -35,8 +39,8 @@ pub trait WatchHost {
     /// caller must call [`WatchHub::on_outbox_drained`] once there is space.
     fn try_send(&mut self, stream: WatchStreamId, response: WatchReply) -> bool;
 
-    /// Queues a response even if the outbox is full. Each such response acknowledges a request
-    /// or cancels a watcher. To bound their number, the server must stop reading a client's
+    /// Queues a response even if the outbox is full. Each such response acknowledges a request,
+    /// or is the last of its watcher. To bound their number, the server must stop reading a client's
     /// requests while its outbox is full.
     fn force_send(&mut self, stream: WatchStreamId, response: WatchReply);
 
@@ -126,7 +130,8 @@ pub(crate) enum WatcherPhase {
     Unsynced,
     /// Lagging, and waiting for the stream's outbox to drain.
     Blocked,
-    /// Lagging, and waiting for a history read. Also the transient state between two phases.
+    /// Lagging, and waiting for a history read, or to be canceled because its start is compacted.
+    /// Also the transient state between two phases.
     CatchingUp,
     /// Canceled by the hub. The id stays in use until the client cancels the watcher, too.
     Canceled,
@@ -228,6 +233,10 @@ pub struct WatchHub {
     lagging_count: usize,
     pub(crate) recent_batches: RecentBatches,
     pub(crate) catch_up: CatchUpState,
+    /// The slots and serials of new watchers that start at a compacted revision.
+    compacted_watchers: Vec<(u32, u64)>,
+    /// The earliest time at which `compacted_watchers` may be canceled.
+    next_cancel_round: Duration,
     /// Streams with progress requests, ordered by [`PendingProgress::oldest_revision`].
     pub(crate) progress_queue: BTreeSet<(i64, WatchStreamId)>,
     pub(crate) deadlines: BTreeSet<(Duration, WatchStreamId)>,
@@ -255,6 +264,8 @@ impl WatchHub {
             lagging_count: 0,
             recent_batches: RecentBatches::default(),
             catch_up: CatchUpState::default(),
+            compacted_watchers: Vec::new(),
+            next_cancel_round: Duration::ZERO,
             progress_queue: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             progress_interval: config.progress_interval,
@@ -404,7 +415,35 @@ impl WatchHub {
                 body: WatchResponseBody::Created,
             },
         );
-        self.assign_watcher_phase(slot, host);
+
+        let Watcher { next_revision, serial, .. } = *self.watcher(slot);
+        if next_revision < self.compact_revision {
+            self.compacted_watchers.push((slot, serial));
+        } else {
+            self.assign_watcher_phase(slot, host);
+        }
+    }
+
+    /// Sends the cancellations and periodic progress notifications that are due. Call this at
+    /// [`WatchHub::next_deadline`] or later.
+    pub fn tick(&mut self, now: Duration, host: &mut dyn WatchHost) {
+        if !self.compacted_watchers.is_empty() && now >= self.next_cancel_round {
+            self.next_cancel_round = now + COMPACTED_CANCEL_INTERVAL;
+            for (slot, serial) in std::mem::take(&mut self.compacted_watchers) {
+                if self.is_catching_up(slot, serial) {
+                    self.cancel_compacted_watcher(slot, host);
+                }
+            }
+            self.clear_recent_batches_if_unused();
+        }
+        self.send_periodic_progress(now, host);
+    }
+
+    /// Returns when [`WatchHub::tick`] next has work, which may be in the past.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let progress_deadline = self.deadlines.first().map(|&(deadline, _)| deadline);
+        let cancel_deadline = self.compacted_watchers.first().map(|_| self.next_cancel_round);
+        progress_deadline.into_iter().chain(cancel_deadline).min()
     }
 
     /// Rejects a create request that failed one of the caller's checks. Sending the response
@@ -769,8 +808,8 @@ impl WatchHub {
         self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED)
     }
 
-    /// Whether the slot still contains the watcher for which a read was started.
-    pub(crate) fn is_awaiting_read(&self, slot: u32, serial: u64) -> bool {
+    /// Whether the slot still contains this watcher, and it is in [`WatcherPhase::CatchingUp`].
+    pub(crate) fn is_catching_up(&self, slot: u32, serial: u64) -> bool {
         let watcher = self.watchers[slot as usize].as_ref();
         watcher.is_some_and(|watcher| {
             watcher.serial == serial && watcher.phase == WatcherPhase::CatchingUp

@@ -102,9 +102,40 @@ impl WatchHub {
         }
     }
 
-    /// Sends the periodic progress notifications that are due. Call this at
-    /// [`WatchHub::next_deadline`] or later.
-    pub fn tick(&mut self, now: Duration, host: &mut dyn WatchHost) {
+    /// Closes a stream, so that its client resumes it on another member, if all its watchers have
+    /// asked for progress notifications and are up to date. Otherwise, does nothing.
+    ///
+    /// Each watcher first gets a notification, or it would resume after its last event, which may
+    /// have been compacted. One that starts in the future gets none, and resumes at its start. The
+    /// last response is [`WatchResponseBody::Moved`].
+    pub fn move_stream(&mut self, stream: WatchStreamId, host: &mut dyn WatchHost) {
+        let Some(stream_state) = self.streams.get(&stream) else { return };
+        if stream_state.watchers.is_empty() || stream_state.unsynced_watchers > 0 {
+            return;
+        }
+
+        let revision = self.revision;
+        let can_resume = |&slot: &u32| {
+            let watcher = self.watcher(slot);
+            watcher.progress_notify
+                && (self.is_up_to_date(slot) || watcher.start_revision > revision)
+        };
+        if !stream_state.watchers.values().all(can_resume) {
+            return;
+        }
+
+        let reply = |watch_id, body| WatchReply { watch_id, revision, fragment: false, body };
+        for (&id, &slot) in &stream_state.watchers {
+            if self.is_up_to_date(slot) {
+                host.force_send(stream, reply(id, WatchResponseBody::Progress));
+            }
+        }
+        host.force_send(stream, reply(NO_WATCHER, WatchResponseBody::Moved));
+        self.close_stream(stream);
+    }
+
+    /// Sends the periodic progress notifications that are due.
+    pub(crate) fn send_periodic_progress(&mut self, now: Duration, host: &mut dyn WatchHost) {
         while let Some(&(deadline, stream)) = self.deadlines.first() {
             if deadline > now {
                 break;
@@ -130,11 +161,6 @@ impl WatchHub {
                 self.watcher_mut(slot).is_idle = true;
             }
         }
-    }
-
-    /// Returns the time of the next scheduled notification; `None` without streams.
-    pub fn next_deadline(&self) -> Option<Duration> {
-        self.deadlines.first().map(|&(deadline, _)| deadline)
     }
 
     /// Returns a stream's interval between notifications: the configured one plus up to a tenth, so

@@ -79,6 +79,9 @@ pub enum WatchResponseBody {
     Progress,
     /// The events of one or more complete revisions.
     Events(EncodedEvents),
+    /// The last response of a stream that is to be resumed on another member. It stands for the
+    /// status that closes the stream, and is not sent as a message.
+    Moved,
 }
 
 /// A response for one watcher, or with watch id -1 for the whole stream.
@@ -289,7 +292,9 @@ impl<'a> WatchMessage<'a> {
             WatchResponseBody::Failed(reason) => {
                 StatusFields { canceled: true, reason, ..defaults }
             }
-            WatchResponseBody::Progress | WatchResponseBody::Events(_) => defaults,
+            WatchResponseBody::Progress
+            | WatchResponseBody::Events(_)
+            | WatchResponseBody::Moved => defaults,
         }
     }
 }

@@ -186,7 +186,7 @@ pub(super) const SECTIONS: [Section; 9] = [
                 measure: Measure::FailedWithAllEndpoints,
             },
             Headline {
-                label: "Longest silence of a watch during that fault",
+                label: "Longest silence of a Kubernetes-style watch during that fault",
                 row: "hung-follower",
                 measure: Measure::WatchSilence,
             },

@@ -159,10 +159,10 @@ func (c *loadClient) holdLease(running context.Context, renewals <-chan *clientv
 	}
 }
 
-// openWatch requires a leader, as kube-apiserver does.
+// openWatch requires a leader and asks for progress, as kube-apiserver's caches do.
 func openWatch(running context.Context, watcher clientv3.Watcher, revision int64) clientv3.WatchChan {
 	ctx := clientv3.WithRequireLeader(running)
-	return watcher.Watch(ctx, keyPrefix, clientv3.WithPrefix(), clientv3.WithRev(revision))
+	return watcher.Watch(ctx, keyPrefix, clientv3.WithPrefix(), clientv3.WithRev(revision), clientv3.WithProgressNotify())
 }
 
 // watch records events. It opens the watch again if the client library gives it up.

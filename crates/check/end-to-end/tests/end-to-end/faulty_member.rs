@@ -6,6 +6,7 @@ mod statuses;
 use std::process::Command;
 use std::time::Duration;
 
+use mainstay_client::Client;
 use mainstay_end_to_end::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_end_to_end::{EtcdKind, InteractiveProcess, long_timeouts, mainstay_binary};
 use mainstay_proto::etcdserverpb as pb;
@@ -145,55 +146,96 @@ fn doctor_remedy_for_broken_link_makes_member_serve_again() {
 
 #[test]
 #[ignore = "needs strace"]
-fn member_with_hung_disk_reports_revision_and_closes_watch_of_go_client() {
+fn member_with_hung_disk_reports_revision_and_closes_watch_that_asks_for_progress() {
     let mut cluster = start_cluster("hung-watch", EtcdKind::Mainstay);
     put(&cluster, FAULTY, "other");
     let revision = cluster.status(FAULTY).expect("the member responds").revision;
     let _fault = stall_faulty_disk(&cluster);
     wait_until_unavailable(&mut cluster, "disk");
 
-    let create = pb::WatchCreateRequest { key: "quiet".into(), ..Default::default() };
-    let message = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let result = cluster.query(FAULTY, |client| async move {
-        let mut request =
-            tonic::Request::new(tokio_stream::once(message).chain(tokio_stream::pending()));
-        request.metadata_mut().insert("client-api-version", "3.7".parse().expect("ASCII"));
-        let responses = client.watch().watch(request).await?.into_inner();
-        Ok(responses.collect::<Vec<_>>().await)
-    });
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let stream =
+        runtime.block_on(open_watch(&cluster.nodes[FAULTY].endpoint(), "3.7", true, false));
+    let responses: Vec<_> = runtime.block_on(stream.collect());
 
-    let mut responses = result.expect("the member closes the stream");
-    let status = responses.pop().and_then(Result::err).expect("the stream fails");
+    let [Ok(notification), Err(status)] = &responses[..] else { panic!("{responses:?}") };
+    assert_eq!(notification.watch_id, 0);
+    assert_eq!(notification.header.expect("a header").revision, revision);
     assert_eq!(status.code(), Code::Unavailable);
-    for response in responses {
-        assert_eq!(response.expect("a response").header.expect("a header").revision, revision);
-    }
     let finding = diagnose(&cluster).expect("doctor reports the member").to_string();
     assert!(finding.contains("m1 cannot serve") && finding.contains("Its disk"), "{finding}");
 }
 
 #[test]
 #[ignore = "needs strace"]
-fn watches_of_etcdctl_and_proxy_leave_member_with_hung_disk() {
+fn member_with_hung_disk_keeps_streams_that_might_not_survive_a_move() {
+    let mut cluster = start_cluster("hung-streams", EtcdKind::Mainstay);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let endpoint = cluster.nodes[FAULTY].endpoint();
+    let open_stream = |api_version, progress_notify, tries_login| {
+        runtime.block_on(open_watch(&endpoint, api_version, progress_notify, tries_login))
+    };
+    let kept_streams = [
+        ("no progress was requested", open_stream("3.7", false, false)),
+        ("the client is old", open_stream("3.5", true, false)),
+        ("the client would log in", open_stream("3.7", true, true)),
+    ];
+
+    let fault = stall_faulty_disk(&cluster);
+    wait_until_unavailable(&mut cluster, "disk");
+    // The member has considered all streams by the time that it closes a later one.
+    let moved_stream = open_stream("3.7", true, false);
+    runtime.block_on(moved_stream.collect::<Vec<_>>());
+    drop(fault);
+    put(&cluster, HEALTHY, "quiet");
+
+    for (case, mut stream) in kept_streams {
+        let response = runtime.block_on(stream.message());
+        assert!(
+            matches!(&response, Ok(Some(message)) if message.events.len() == 1),
+            "{case}: {response:?}"
+        );
+    }
+}
+
+/// Watches the key `quiet` on a new connection, like Go's client of `api_version`.
+async fn open_watch(
+    endpoint: &str,
+    api_version: &str,
+    progress_notify: bool,
+    tries_login: bool,
+) -> tonic::Streaming<pb::WatchResponse> {
+    let client = Client::connect(endpoint, &long_timeouts::options()).await.expect("a connection");
+    if tries_login {
+        let result = client.auth().authenticate(pb::AuthenticateRequest::default()).await;
+        result.expect_err("authentication is disabled");
+    }
+
+    let create =
+        pb::WatchCreateRequest { key: "quiet".into(), progress_notify, ..Default::default() };
+    let message = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut request =
+        tonic::Request::new(tokio_stream::once(message).chain(tokio_stream::pending()));
+    request.metadata_mut().insert("client-api-version", api_version.parse().expect("ASCII"));
+    let mut responses = client.watch().watch(request).await.expect("the stream opens").into_inner();
+    let first_response = responses.message().await.expect("the stream is open");
+    assert!(first_response.is_some_and(|response| response.created));
+    responses
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn watch_of_etcdctl_with_progress_notify_leaves_member_with_hung_disk() {
     let cluster = start_cluster("hung-tools", EtcdKind::Mainstay);
-    let endpoints = cluster.initial_endpoints();
-    let proxy = start_mainstay_proxy(&endpoints, &[]);
     put(&cluster, FAULTY, "key0");
-    let watches = [&endpoints, &proxy.address].map(|endpoints| {
-        let watch = InteractiveProcess::start(&mut etcdctl(
-            endpoints,
-            &["watch", "key", "--prefix", "--rev=1"],
-        ));
-        while watch.next_stdout_line() != "key0" {}
-        watch
-    });
+    let args = ["watch", "key", "--prefix", "--rev=1", "--progress-notify"];
+    let watch = InteractiveProcess::start(&mut etcdctl(&cluster.initial_endpoints(), &args));
+    while watch.next_stdout_line() != "key0" {}
 
     let _fault = stall_faulty_disk(&cluster);
     run_etcdctl(&cluster.nodes[HEALTHY].endpoint(), &["put", "key1", "value"]);
-    for watch in watches {
-        let mut keys = std::iter::repeat_with(|| watch.next_stdout_line());
-        assert_eq!(keys.find(|line| line.starts_with("key")).as_deref(), Some("key1"));
-    }
+    let mut keys = std::iter::repeat_with(|| watch.next_stdout_line());
+    assert_eq!(keys.find(|line| line.starts_with("key")).as_deref(), Some("key1"));
 }
 
 #[test]

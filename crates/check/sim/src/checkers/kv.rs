@@ -6,26 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use mainstay_apply::{ApplyError, ApplyReply};
 use mainstay_mvcc::RangeReply;
-use mainstay_proto::mvccpb::KeyValue;
+use mainstay_proto::mvccpb::event::EventType;
+use mainstay_proto::mvccpb::{Event, KeyValue};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind};
 use mainstay_types::{KeyRange, MemberId};
+use mainstay_watch_protocol::StoreHistory;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as TxnOp;
 use pb::response_op::Response;
 
 use crate::ops::{OpId, PendingOperation, ReadError};
-
-/// A put or deletion of a single key.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct KeyChange {
-    pub(crate) key: Bytes,
-    pub(crate) is_delete: bool,
-    /// The key-value after the change. For a deletion, only the key and revision are set.
-    pub(crate) kv: KeyValue,
-    /// Key-value before the change.
-    pub(crate) prev: Option<KeyValue>,
-}
 
 /// The effects of an applied entry that the other checkers need to know.
 pub(crate) struct EntryEffects {
@@ -41,12 +32,10 @@ type ApplyResult = Result<ApplyReply, ApplyError>;
 
 /// The expected state of the key space, including its full history.
 pub(crate) struct KvModel {
-    revision: i64,
-    compact_revision: i64,
+    /// The revision, the compaction, and the events of each revision.
+    history: StoreHistory,
     /// All values of each key, by revision; `None` for a deletion.
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
-    /// The changes made by each revision, starting with revision 2.
-    changes: Vec<Vec<KeyChange>>,
     /// The keys attached to each lease.
     leases: BTreeMap<i64, BTreeSet<Bytes>>,
     /// Minimum TTL in seconds. Shorter grants are raised to it.
@@ -59,11 +48,11 @@ pub(crate) struct KvModel {
 
 impl Default for KvModel {
     fn default() -> KvModel {
+        let mut history = StoreHistory::starting_at(1);
+        history.compact_revision = -1;
         KvModel {
-            revision: 1,
-            compact_revision: -1,
+            history,
             keys: BTreeMap::new(),
-            changes: Vec::new(),
             leases: BTreeMap::new(),
             lease_ttl_min: 0,
             alarms: BTreeSet::new(),
@@ -73,14 +62,6 @@ impl Default for KvModel {
 }
 
 impl KvModel {
-    pub(crate) fn revision(&self) -> i64 {
-        self.revision
-    }
-
-    pub(crate) fn compact_revision(&self) -> i64 {
-        self.compact_revision
-    }
-
     pub(crate) fn leases(&self) -> impl Iterator<Item = i64> {
         self.leases.keys().copied()
     }
@@ -90,8 +71,8 @@ impl KvModel {
         self.alarms.iter().copied()
     }
 
-    pub(crate) fn changes(&self, revision: i64) -> &[KeyChange] {
-        self.changes.get((revision - 2) as usize).map_or(&[], Vec::as_slice)
+    pub(crate) fn history(&self) -> &StoreHistory {
+        &self.history
     }
 
     /// Executes the next committed entry. Returns `None` for an empty entry.
@@ -112,7 +93,7 @@ impl KvModel {
         let request = pb::InternalRaftRequest::decode(entry.data.clone())
             .expect("committed entries are well-formed");
         let id = request.id;
-        let mut txn = PendingRevision { changes: Vec::new(), revision: self.revision + 1 };
+        let mut txn = PendingRevision { changes: Vec::new(), revision: self.history.revision + 1 };
         let mut revoked_lease = None;
         let outcome = if !self.alarms.is_empty() && is_blocked_by_nospace_alarm(&request) {
             // Simulated databases never reach their quota, so the alarm means a full disk.
@@ -142,11 +123,10 @@ impl KvModel {
         };
 
         if !txn.changes.is_empty() {
-            self.revision = txn.revision;
-            self.changes.push(txn.changes);
+            self.history.record_revision(txn.revision, txn.changes);
         }
 
-        let outcome = outcome.map(|reply| with_revision_header(reply, self.revision));
+        let outcome = outcome.map(|reply| with_revision_header(reply, self.history.revision));
         self.outcomes.insert(id, outcome);
         let checkpoints = request.lease_checkpoint.unwrap_or_default().checkpoints;
         Some(EntryEffects { id, revoked_lease, checkpoints })
@@ -264,14 +244,14 @@ impl KvModel {
     }
 
     fn compact(&mut self, revision: i64) -> Result<pb::CompactionResponse, ApplyError> {
-        if revision <= self.compact_revision {
+        if revision <= self.history.compact_revision {
             return Err(ApplyError::Compacted);
         }
-        if revision > self.revision {
+        if revision > self.history.revision {
             return Err(ApplyError::FutureRevision);
         }
 
-        self.compact_revision = revision;
+        self.history.compact_revision = revision;
         Ok(pb::CompactionResponse { header: None })
     }
 
@@ -318,14 +298,10 @@ impl KvModel {
     ) {
         self.keys.entry(key.clone()).or_default().push((txn.revision, kv.clone()));
 
-        let is_delete = kv.is_none();
+        let event_type = if kv.is_some() { EventType::Put } else { EventType::Delete };
         let mod_revision = txn.revision;
-        let kv = kv.unwrap_or_else(|| KeyValue {
-            key: key.clone(),
-            mod_revision,
-            ..KeyValue::default()
-        });
-        txn.changes.push(KeyChange { key, is_delete, kv, prev });
+        let kv = kv.unwrap_or_else(|| KeyValue { key, mod_revision, ..KeyValue::default() });
+        txn.changes.push(Event { r#type: event_type as i32, kv: Some(kv), prev_kv: prev });
     }
 
     fn current_kv(&self, key: &Bytes) -> Option<KeyValue> {
@@ -395,7 +371,7 @@ impl KvModel {
             Ok(reply) => reply,
             Err(ReadError::Compacted) => {
                 assert!(
-                    request.revision < self.compact_revision,
+                    request.revision < self.history.compact_revision,
                     "{member} wrongly reports a revision as compacted"
                 );
                 return None;
@@ -411,7 +387,7 @@ impl KvModel {
         };
 
         assert!(
-            reply.revision <= self.revision,
+            reply.revision <= self.history.revision,
             "{member} returned a revision that does not exist yet"
         );
         assert!(
@@ -453,7 +429,7 @@ impl KvModel {
 /// The revision that the current request will create if it changes any key.
 struct PendingRevision {
     revision: i64,
-    changes: Vec<KeyChange>,
+    changes: Vec<Event>,
 }
 
 /// Returns whether the model can predict the reply to this kind of request.

@@ -1,18 +1,27 @@
-//! Checks etcd's watch guarantees: ordered, unique, reliable, atomic, resumable and bookmarkable.
+//! Checks the streams of a watching client against the watch protocol, whose rules are in
+//! `mainstay-watch-protocol`. Each stream resumes where the previous one ended.
 
-use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
+use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::{KeyRange, MemberId};
-use mainstay_watch::{WatchReply, WatchResponseBody};
+use mainstay_watch::{
+    CreateWatcher, WatchFilters, WatchReply, WatchResponseBody, WatchResponseHeader,
+};
+use mainstay_watch_protocol::{Server, StoreHistory, StreamChecker};
+use pb::watch_create_request::FilterType;
+use pb::watch_request::RequestUnion;
 
-use crate::checkers::kv::{KeyChange, KvModel};
+/// The ID that a member assigns to the only watcher of a stream.
+const WATCH_ID: i64 = 0;
+/// Size at which responses are split for a watcher that allows it.
+const FRAGMENT_BYTES: usize = 200;
 
 /// Tracks which events one client has received, across all of its successive watch streams.
 #[derive(Debug)]
 pub(crate) struct WatchChecker {
-    pub(crate) range: KeyRange,
-    pub(crate) prev_kv: bool,
-    /// The client has received all events before this revision; 0 before the first response.
-    pub(crate) next_revision: i64,
+    /// The request for the next stream. Its start revision follows the responses.
+    pub(crate) request: pb::WatchCreateRequest,
+    /// The checker of the latest stream, unless a compaction has canceled its watcher.
+    stream: Option<StreamChecker>,
     pub(crate) event_count: u64,
 }
 
@@ -20,150 +29,87 @@ pub(crate) struct WatchChecker {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum WatchStreamState {
     Open,
-    /// The watch was canceled and must be created again.
-    Canceled,
+    /// A compaction has canceled the watcher, which must be created again.
+    Compacted,
+    /// The member has closed the stream, which must be resumed.
+    Moved,
 }
 
 impl WatchChecker {
+    pub(crate) fn new(request: pb::WatchCreateRequest) -> WatchChecker {
+        WatchChecker { request, stream: None, event_count: 0 }
+    }
+
+    /// Begins to check a new stream, and returns its create request.
+    pub(crate) fn begin_stream(&mut self) -> CreateWatcher {
+        let request = &self.request;
+        let stream = self.stream.insert(StreamChecker::new(Server::Mainstay));
+        stream.record_request(RequestUnion::CreateRequest(request.clone()));
+
+        let has_filter = |filter: FilterType| request.filters.contains(&(filter as i32));
+        CreateWatcher {
+            range: KeyRange::from_wire(request.key.clone(), request.range_end.clone()),
+            start_revision: request.start_revision,
+            filters: WatchFilters {
+                no_put: has_filter(FilterType::Noput),
+                no_delete: has_filter(FilterType::Nodelete),
+            },
+            prev_kv: request.prev_kv,
+            progress_notify: request.progress_notify,
+            fragment: request.fragment,
+            watch_id: request.watch_id,
+        }
+    }
+
+    pub(crate) fn record_progress_request(&mut self) {
+        let stream = self.stream.as_mut().expect("the client has a stream");
+        stream.record_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    }
+
     pub(crate) fn check_response(
         &mut self,
-        model: &KvModel,
+        history: &StoreHistory,
         member: MemberId,
         response: &WatchReply,
     ) -> WatchStreamState {
-        match &response.body {
-            WatchResponseBody::Created => {
-                if self.next_revision == 0 {
-                    self.next_revision = response.revision + 1;
-                }
-                WatchStreamState::Open
-            }
-            WatchResponseBody::Events(events) => {
-                let events: Vec<mvccpb::Event> =
-                    events.as_slice().iter().map(decode_event).collect();
-                self.check_events(model, member, response.revision, &events);
-                // Some clients resume from the header.
-                self.check_no_events_missed(model, member, response.revision, "a header");
-                WatchStreamState::Open
-            }
-            WatchResponseBody::Progress => {
-                self.check_no_events_missed(
-                    model,
-                    member,
-                    response.revision,
-                    "a progress notification",
-                );
-                self.next_revision = self.next_revision.max(response.revision + 1);
-                WatchStreamState::Open
-            }
-            WatchResponseBody::Compacted(revision) => {
-                let next_revision = self.next_revision;
-                assert!(
-                    next_revision < *revision,
-                    "{member} cancels a watcher at {next_revision}, but compacted only {revision}"
-                );
-                assert!(*revision <= model.compact_revision(), "nobody compacted at {revision}");
-                self.next_revision = *revision;
-                WatchStreamState::Canceled
-            }
-            WatchResponseBody::Canceled
-            | WatchResponseBody::Refused(_)
-            | WatchResponseBody::Failed(_) => {
-                panic!("{member} answers a watcher with {:?}", response.body)
-            }
+        if response.body == WatchResponseBody::Moved {
+            self.check_move(member, response.revision);
+            return WatchStreamState::Moved;
         }
+
+        let stream = self.stream.as_mut().expect("the client has a stream");
+        response.for_each_message(WatchResponseHeader::default(), FRAGMENT_BYTES, |message| {
+            let mut bytes = Vec::with_capacity(message.encoded_len());
+            message.encode(&mut bytes);
+            let message = pb::WatchResponse::decode(bytes::Bytes::from(bytes));
+            let message = message.expect("the hub encodes responses");
+            if let Err(violation) = stream.check_response(history, &message) {
+                panic!("{member} breaks the watch protocol: {violation}");
+            }
+        });
+        self.event_count += response.events().len() as u64;
+
+        if let WatchResponseBody::Compacted(revision) = response.body {
+            self.request.start_revision = revision;
+            self.stream = None;
+            return WatchStreamState::Compacted;
+        }
+        self.request.start_revision = stream.next_revision(WATCH_ID).expect("the watcher exists");
+        WatchStreamState::Open
     }
 
-    /// Checks that the events form complete revisions, without gaps or duplicates.
-    fn check_events(
-        &mut self,
-        model: &KvModel,
-        member: MemberId,
-        header_revision: i64,
-        events: &[mvccpb::Event],
-    ) {
-        let mut events = events.iter().peekable();
-        while let Some(first_event) = events.peek() {
-            let revision = first_event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            assert!(
-                revision >= self.next_revision,
-                "{member} sends revision {revision} to a watcher that has seen it (next {})",
-                self.next_revision
-            );
-            assert!(
-                revision <= header_revision,
-                "{member} sends {revision} under a header of {header_revision}"
-            );
-            self.check_no_events_missed(model, member, revision - 1, "an event");
-
-            for change in
-                model.changes(revision).iter().filter(|change| self.range.contains(&change.key))
-            {
-                let event = events.next().unwrap_or_else(|| {
-                    panic!("{member} sends a part of revision {revision}, without {:?}", change.key)
-                });
-                self.check_event(member, change, event);
-                self.event_count += 1;
-            }
-            self.next_revision = revision + 1;
-
-            let next_kv = events.peek().and_then(|event| event.kv.as_ref());
-            let has_extra_event = next_kv.is_some_and(|kv| kv.mod_revision == revision);
-            assert!(!has_extra_event, "{member} sends an extra event for revision {revision}");
-        }
-    }
-
-    fn check_event(&self, member: MemberId, change: &KeyChange, event: &mvccpb::Event) {
-        assert_eq!(event.kv.as_ref(), Some(&change.kv), "{member} sends a wrong event");
-        let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
-        assert_eq!(is_delete, change.is_delete, "{member} sends a wrong event");
-
-        // The previous value is missing if it was compacted.
-        if let Some(prev_kv) = &event.prev_kv {
-            assert!(self.prev_kv, "{member} sends a prev_kv that was not requested");
-            assert_eq!(Some(prev_kv), change.prev.as_ref(), "{member} sends a wrong prev_kv");
-        }
-    }
-
-    /// Checks that the client has received all events of its range up to `revision`.
-    pub(crate) fn check_no_events_missed(
-        &self,
-        model: &KvModel,
-        member: MemberId,
-        revision: i64,
-        response_kind: &str,
-    ) {
+    /// Checks that the client can resume after `revision`, at which `member` closes the stream.
+    fn check_move(&self, member: MemberId, revision: i64) {
+        assert!(self.request.progress_notify, "{member} moves a watcher without progress_notify");
+        let start_revision = self.request.start_revision;
         assert!(
-            revision <= model.revision(),
-            "{member} sends {response_kind} for a future revision"
+            start_revision > revision,
+            "{member} moves a watcher at {revision}, which resumes at {start_revision}"
         );
-        for skipped_revision in self.next_revision.max(2)..=revision {
-            let missed_change = model
-                .changes(skipped_revision)
-                .iter()
-                .find(|change| self.range.contains(&change.key));
-            assert!(
-                missed_change.is_none(),
-                "{member} sends {response_kind} at {revision} without the change of {:?} at {skipped_revision}",
-                missed_change.map(|change| &change.key)
-            );
-        }
     }
 
     /// Returns whether the client has received all events of its range.
-    pub(crate) fn is_up_to_date(&self, model: &KvModel) -> bool {
-        let has_matching_change = |revision| {
-            model.changes(revision).iter().any(|change| self.range.contains(&change.key))
-        };
-        self.next_revision != 0
-            && !(self.next_revision.max(2)..=model.revision()).any(has_matching_change)
+    pub(crate) fn is_up_to_date(&self, history: &StoreHistory) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.check_complete(history).is_ok())
     }
-}
-
-/// Decodes an event, which the hub encodes as one `events` field of a `WatchResponse`.
-fn decode_event(bytes: &bytes::Bytes) -> mvccpb::Event {
-    let response = pb::WatchResponse::decode(bytes.clone()).expect("the hub encodes events");
-    let [event] =
-        <[mvccpb::Event; 1]>::try_from(response.events).expect("each field holds one event");
-    event
 }

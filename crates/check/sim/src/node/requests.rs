@@ -277,16 +277,17 @@ impl RunningNode {
         id
     }
 
-    /// Requests a progress notification. Returns `false` if the stream's command queue is full.
-    pub(crate) fn request_watch_progress(
+    /// Sends a command on a watch stream. Returns `false` if its command queue is full.
+    pub(crate) fn send_watch_command(
         &mut self,
         ctx: &mut SimContext,
         stream: WatchStreamId,
+        command: WatchCommand,
     ) -> bool {
         let stream = &self.streams[&stream];
         let has_capacity = stream.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
         if has_capacity {
-            stream.send(WatchCommand::Progress);
+            stream.send(command);
             self.schedule_threads(ctx);
         }
         has_capacity

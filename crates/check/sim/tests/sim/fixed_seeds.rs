@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 const EXTRA_SEEDS_MAX: u64 = 260;
 
 /// Counters that must be nonzero, to prove that the seeds exercise the situations they should test.
-const REQUIRED_EVENTS: [&str; 43] = [
+const REQUIRED_EVENTS: [&str; 44] = [
     "members stopped for lost entries",
     "members stopped for divergence",
     "fault: thread stalled",
@@ -42,6 +42,7 @@ const REQUIRED_EVENTS: [&str; 43] = [
     "leases expired",
     "events watched",
     "watchers overtaken by compactions",
+    "watch streams moved",
     "torn tails",
     "flipped bits refused",
     "fault: flipped bit of a meta page",

@@ -31,6 +31,9 @@ const JSON_PAIR_OVERHEAD_BYTES: usize = 128;
 /// endpoint they must last until its deadline.
 const GO_PATIENCE_DIVISOR: u32 = 50;
 const GO_PATIENCE_MIN: Duration = Duration::from_millis(250);
+/// Up to 3.5.7, Go's client resumes at a notification's revision, and so repeats its events. Its
+/// header has only the major and minor version.
+const GO_EXACT_RESUME_VERSION: (u32, u32) = (3, 6);
 
 /// The client at the other end of a connection.
 #[derive(Debug, Default)]
@@ -45,6 +48,8 @@ pub(crate) struct ClientConn {
     /// Admission control state: the connection's memory budget, and whether the stricter limits for
     /// clients that have not authenticated still apply.
     pub(crate) admission: Rc<ConnectionAdmission>,
+    /// Whether the client has tried to log in. While authentication is disabled, it gets no token.
+    pub(crate) has_tried_login: Cell<bool>,
     /// The user of the most recent call, and that user's client name in Insight reports.
     pub(crate) cached_insight_name: RefCell<Option<(String, Arc<str>)>>,
 }
@@ -256,10 +261,22 @@ impl RpcCall {
     }
 
     /// Returns whether the client is known to try its next endpoint when it is turned away.
-    pub(crate) fn can_fail_over(&self) -> bool {
+    fn can_fail_over(&self) -> bool {
         self.protocol == Protocol::Grpc
             && (self.metadata.contains_key("client-api-version")
                 || self.metadata.contains_key(failover::HEADER))
+    }
+
+    /// Returns whether the client is known to reopen a watch stream that is closed after a progress
+    /// notification, and to resume each watcher exactly after it.
+    ///
+    /// With a password, Go's client logs in again first, and ends its watchers if that times out.
+    pub(crate) fn can_resume_watchers(&self) -> bool {
+        let api_version = self.client_api_version().ok().and_then(parse_api_version);
+        let resumes_exactly = self.metadata.contains_key(failover::HEADER)
+            || api_version.is_some_and(|version| version >= GO_EXACT_RESUME_VERSION);
+        let needs_login = self.token().is_some() || self.client.has_tried_login.get();
+        self.protocol == Protocol::Grpc && resumes_exactly && !needs_login
     }
 
     /// Returns how long the call waits for an unavailable member before it is turned away, or
@@ -304,6 +321,11 @@ impl RpcCall {
     }
 }
 
+fn parse_api_version(version: &str) -> Option<(u32, u32)> {
+    let (major, minor) = version.split_once('.')?;
+    Some((major.parse().ok()?, minor.parse().ok()?))
+}
+
 fn go_patience(call_timeout: Option<Duration>, request_timeout: Duration) -> Duration {
     let patience = call_timeout.map_or(Duration::MAX, |timeout| timeout / GO_PATIENCE_DIVISOR);
     patience.max(GO_PATIENCE_MIN).min(request_timeout.mul_f64(0.9))
@@ -312,6 +334,28 @@ fn go_patience(call_timeout: Option<Duration>, request_timeout: Duration) -> Dur
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_recent_go_client_and_own_tools_without_token_can_resume_watchers() {
+        let can_resume = |headers: &[(&'static str, &str)]| {
+            let mut metadata = HeaderMap::new();
+            for (name, value) in headers {
+                metadata.insert(*name, value.parse().unwrap());
+            }
+            RpcCall::new(Rpc::Watch.method(), metadata, &Rc::default(), Protocol::Grpc)
+                .can_resume_watchers()
+        };
+
+        assert!(can_resume(&[("client-api-version", "3.6")]));
+        assert!(can_resume(&[("client-api-version", "3.10")]));
+        assert!(can_resume(&[(failover::HEADER, "true")]));
+
+        assert!(!can_resume(&[]));
+        assert!(!can_resume(&[("client-api-version", "3.5")]));
+        assert!(!can_resume(&[("client-api-version", "unknown")]));
+        assert!(!can_resume(&[("client-api-version", "3.7"), ("token", "abc.1")]));
+        assert!(!can_resume(&[(failover::HEADER, "true"), ("token", "abc.1")]));
+    }
 
     /// The limit and the pause are clientv3's defaults. kube-apiserver gives a write 34 s.
     #[test]

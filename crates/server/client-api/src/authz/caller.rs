@@ -1,12 +1,11 @@
 //! Identifies callers by their token or client certificate.
 
-use std::future;
 use std::time::Duration;
 
 use mainstay_apply::{AuthError, AuthInfo, StoredPassword};
 use mainstay_audit::AuthMethod;
 use mainstay_credentials::{parse_token_log_index, token_fingerprint};
-use mainstay_grpc::method::Rpc;
+use mainstay_grpc::method::{Rpc, RpcKind};
 use mainstay_grpc::{Status, errors, failover};
 
 use crate::api::{IntoStatus, RpcCall};
@@ -163,17 +162,15 @@ pub(super) async fn identify(member: &LocalMember, call: &RpcCall) -> Result<Cal
                 interval = (interval * 2).min(LOGIN_POLL_INTERVAL_MAX);
             }
         };
-        // Go's client logs in before it opens a stream, so its token is usually that new.
-        let is_movable_watch = call.method.rpc == Rpc::Watch && call.can_fail_over();
-        let patience = if is_movable_watch { Some(Duration::ZERO) } else { call.patience(timeout) };
         let catch_up = async {
             // A forged token, or one issued before a restore, may refer to an entry that does not
             // exist. Stop waiting for it once the member has caught up.
-            match Box::pin(member.read_barrier_with_patience(patience)).await {
-                Ok(()) => Ok(()),
-                Err(status) if status != failover::turned_away_status() => future::pending().await,
-                Err(_) if is_movable_watch => Err(failover::watch_closed_status()),
-                Err(status) => Err(status),
+            loop {
+                match Box::pin(member.read_barrier_with_patience(call.patience(timeout))).await {
+                    Ok(()) => return Ok(()),
+                    Err(status) if status == failover::turned_away_status() => return Err(status),
+                    Err(_) => tokio::time::sleep(LOGIN_POLL_INTERVAL_MAX).await,
+                }
             }
         };
         let wait_for_either = async {
@@ -183,7 +180,9 @@ pub(super) async fn identify(member: &LocalMember, call: &RpcCall) -> Result<Cal
                 result = catch_up => result,
             }
         };
-        let result = tokio::time::timeout(timeout, wait_for_either).await;
+        // As in etcd, a stream outlasts the lag. Many clients would not reopen it after an error.
+        let wait_max = if call.method.kind == RpcKind::Unary { timeout } else { Duration::MAX };
+        let result = tokio::time::timeout(wait_max, wait_for_either).await;
         result.map_err(|_| errors::TIMEOUT.status())??;
     }
 

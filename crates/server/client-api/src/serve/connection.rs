@@ -71,6 +71,7 @@ pub(crate) async fn serve(shard: Rc<ShardContext>, accepted: AcceptedConnection)
         is_tls,
         common_name,
         admission: Rc::clone(&admission),
+        has_tried_login: Default::default(),
         cached_insight_name: Default::default(),
     });
     let context = Rc::new(ConnectionContext {

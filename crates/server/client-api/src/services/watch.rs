@@ -15,7 +15,7 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use mainstay_connections::reject_excess_call;
 use mainstay_failpoints::fail_delay;
-use mainstay_grpc::{Status, errors};
+use mainstay_grpc::{Status, errors, failover};
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_member_runtime::stats::Stats;
 use mainstay_member_runtime::{WatchCommand, WatchStream};
@@ -30,13 +30,16 @@ use mainstay_watch::{
 use pb::watch_request::RequestUnion;
 
 use super::Services;
+use super::watch_failover::StallTimer;
 use crate::api::{RequestMessages, ResponseSink};
 use crate::authz::{StreamAuth, WatchAuthorizer};
 
 impl Services {
     /// Connects a stream to the member's watch hub, and serves it until the client cancels it.
+    /// If `is_movable`, a stalled member may close it.
     pub(super) fn watch(
         &self,
+        is_movable: bool,
         stream_auth: StreamAuth,
         requests: impl RequestMessages,
         responses: impl ResponseSink,
@@ -45,6 +48,7 @@ impl Services {
         let link = RuntimeWatchLink {
             stream: member.open_watch_stream(stream_auth.client()),
             stats: member.stats(),
+            stall_timer: is_movable.then(|| StallTimer::new(member.unavailability())),
         };
         let make_header = move || {
             let identity = member.identity();
@@ -79,6 +83,8 @@ trait WatchLink {
 struct RuntimeWatchLink<'a> {
     stream: WatchStream,
     stats: &'a Stats,
+    /// Is absent if the stream must stay on this member.
+    stall_timer: Option<StallTimer>,
 }
 
 impl WatchLink for RuntimeWatchLink<'_> {
@@ -91,6 +97,11 @@ impl WatchLink for RuntimeWatchLink<'_> {
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchReply>> {
+        while self.stall_timer.as_mut().is_some_and(|timer| timer.poll_tick(cx).is_ready()) {
+            if self.stream.poll_ready(cx).is_ready() {
+                self.stream.send(WatchCommand::Move);
+            }
+        }
         self.stream.poll_next(cx)
     }
 
@@ -126,7 +137,8 @@ fn classify_response(response: &WatchReply) -> ResponseKind {
         | WatchResponseBody::Refused(_)
         | WatchResponseBody::Canceled
         | WatchResponseBody::Compacted(_)
-        | WatchResponseBody::Failed(_) => ResponseKind::Control,
+        | WatchResponseBody::Failed(_)
+        | WatchResponseBody::Moved => ResponseKind::Control,
     }
 }
 
@@ -136,7 +148,7 @@ fn classify_response(response: &WatchReply) -> ResponseKind {
 ///
 /// # Errors
 /// Fails if a request cannot be decoded or the caller's credential becomes invalid. Returns
-/// `watch canceled` when the member stops.
+/// `watch canceled` when the member stops, and `Unavailable` when the stream is moved.
 async fn serve(
     mut link: impl WatchLink,
     make_header: impl Fn() -> WatchResponseHeader,
@@ -165,6 +177,9 @@ async fn serve(
                 }
             }
             StreamEvent::Response(None) => return Err(errors::WATCH_CANCELED.status()),
+            StreamEvent::Response(Some(WatchReply { body: WatchResponseBody::Moved, .. })) => {
+                return Err(failover::watch_closed_status());
+            }
             StreamEvent::Response(Some(mut response)) => {
                 // Poll for auth changes again: since the last poll, the member may have applied
                 // both a permission revocation and the write that caused this event.
@@ -360,6 +375,7 @@ impl WatcherPermissions {
             WatchResponseBody::Events(_) | WatchResponseBody::Progress => {
                 return !self.revocations.contains_key(&response.watch_id);
             }
+            WatchResponseBody::Moved => {}
         }
         true
     }

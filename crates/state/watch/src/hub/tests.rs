@@ -99,6 +99,10 @@ impl HubFixture {
         batch
     }
 
+    fn tick(&mut self, now_millis: u64) {
+        self.hub.tick(Duration::from_millis(now_millis), &mut self.host);
+    }
+
     fn run_until_idle(&mut self) {
         while self.hub.run_catch_up_step(&mut self.host) {}
     }
@@ -161,6 +165,7 @@ fn watch_ids_are_unique_until_client_cancels_watcher() {
         request.watch_id = 9;
         request.start_revision = 2;
     });
+    fixture.tick(0);
     assert_eq!(fixture.next_response(), response(9, 0, WatchResponseBody::Compacted(5)));
     assert!(fixture.create_watcher(|request| request.watch_id = 9).watch_id == -1);
     fixture.hub.cancel(STREAM, 9, &mut fixture.host);
@@ -182,7 +187,81 @@ fn watch_can_start_at_but_not_below_compact_revision() {
     assert_eq!(fixture.next_response(), None);
 
     fixture.create_watcher(|request| request.start_revision = 4);
+    fixture.tick(0);
     assert_eq!(fixture.next_response(), response(1, 0, WatchResponseBody::Compacted(5)));
+}
+
+#[test]
+fn repeated_watch_from_compacted_revision_is_canceled_once_per_round() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.start_revision = 4);
+    fixture.tick(1000);
+    assert_eq!(fixture.next_response(), response(0, 0, WatchResponseBody::Compacted(5)));
+
+    fixture.create_watcher(|request| request.start_revision = 4);
+    assert_eq!(fixture.hub.next_deadline(), Some(Duration::from_millis(1100)));
+    fixture.tick(1099);
+    assert_eq!(fixture.next_response(), None);
+    fixture.tick(1100);
+    assert_eq!(fixture.next_response(), response(1, 0, WatchResponseBody::Compacted(5)));
+}
+
+#[test]
+fn delayed_cancellation_spares_next_watcher_in_same_slot() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.start_revision = 4);
+    fixture.hub.cancel(STREAM, 0, &mut fixture.host);
+    assert_eq!(fixture.next_response(), response(0, 10, WatchResponseBody::Canceled));
+
+    fixture.create_watcher(|request| request.start_revision = 6);
+    fixture.run_until_idle();
+    fixture.tick(0);
+    assert_eq!(fixture.next_response(), None);
+}
+
+#[test]
+fn moved_stream_notifies_each_watcher_that_has_started() {
+    let mut fixture = HubFixture::new();
+    for start_revision in [0, 11, 0] {
+        fixture.create_watcher(|request| {
+            request.start_revision = start_revision;
+            request.progress_notify = true;
+        });
+    }
+
+    fixture.hub.move_stream(STREAM, &mut fixture.host);
+    fixture.publish_puts(11, &["a"]);
+
+    assert_eq!(fixture.next_response(), response(0, 10, WatchResponseBody::Progress));
+    assert_eq!(fixture.next_response(), response(2, 10, WatchResponseBody::Progress));
+    assert_eq!(fixture.next_response(), response(-1, 10, WatchResponseBody::Moved));
+    assert_eq!(fixture.next_response(), None);
+}
+
+#[test]
+fn stream_stays_silent_and_open_unless_every_watcher_can_resume() {
+    // The store is at 11, and the hub at 10.
+    type Customization = fn(&mut CreateWatcher);
+    let obstacles: [(&str, Customization); 3] = [
+        ("has not asked for progress", |request| request.progress_notify = false),
+        ("is catching up", |request| request.start_revision = 6),
+        ("is ahead of the hub", |request| request.start_revision = 0),
+    ];
+    for (description, customize) in obstacles {
+        let mut fixture = HubFixture::new();
+        fixture.create_watcher(|request| request.progress_notify = true);
+        fixture.hub.observe_store_revision(11);
+        fixture.create_watcher(|request| {
+            request.progress_notify = true;
+            request.start_revision = 11;
+            customize(request);
+        });
+
+        fixture.hub.move_stream(STREAM, &mut fixture.host);
+
+        assert_eq!(fixture.next_response(), None, "a watcher {description}");
+        assert_eq!(fixture.hub.counts().streams, 1);
+    }
 }
 
 /// Filtering out every event of a revision must not produce an empty response (semantics 6.10).
@@ -270,6 +349,7 @@ fn progress_request_gets_response_only_if_all_watchers_are_active() {
         request.watch_id = 6;
         request.start_revision = 1;
     });
+    fixture.tick(0);
     fixture.next_response();
     assert_eq!(fixture.request_progress(), None, "cancelled by compaction, not by the client");
     fixture.hub.cancel(STREAM, 6, &mut fixture.host);

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use mainstay_end_to_end::cluster::ProcessCluster;
 use mainstay_end_to_end::{EtcdKind, TestDirectory};
-use mainstay_testing::until;
+use mainstay_testing::{is_soak, until};
 use serde_json::{Value, json};
 
-use super::{FAULTY, LEADER, stall_faulty_disk, start_cluster};
+use super::{FAULTY, LEADER, put, stall_faulty_disk, start_cluster};
+use crate::fault::SyscallFault;
 use crate::kube_apiserver;
 
 const FAULT_DURATION: Duration = Duration::from_secs(60);
@@ -69,4 +70,41 @@ fn soak_controller_managers_survive_broken_link() {
 #[ignore = "soak: needs kube-apiserver from .ci/kubernetes, and strace"]
 fn soak_controller_managers_survive_hung_disk() {
     check_control_plane_survives("kube-disk", stall_faulty_disk);
+}
+
+/// Each member hangs in turn, because the cache's stream may be on any of them.
+#[test]
+#[ignore = "soak: needs kube-apiserver from .ci/kubernetes, and strace"]
+fn soak_watch_cache_follows_writes_while_one_disk_hangs() {
+    let mut cluster = start_cluster("kube-cache", EtcdKind::Mainstay);
+    let directory = TestDirectory::new("kube-cache");
+    let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
+    let server = kube_apiserver::start(&directory, &endpoints, &[]);
+    until("the API server is ready", || server.request("GET", "/readyz", &Value::Null).is_some());
+
+    for member in 0..3 {
+        let healthy_member = (member + 1) % 3;
+        cluster.move_leader(healthy_member);
+        let name = format!("object{member}");
+        let path = "/api/v1/namespaces/default/configmaps";
+        let cached_path = format!("{path}/{name}?resourceVersion=0");
+
+        let fault =
+            SyscallFault::stall_syncs(cluster.nodes[member].pid().expect("the member runs"));
+        let start = Instant::now();
+        put(&cluster, healthy_member, "key");
+        let silence = std::thread::scope(|scope| {
+            // The create may wait for the faulty member, after the others have executed it.
+            scope.spawn(|| server.request("POST", path, &json!({"metadata": {"name": name}})));
+            until("the cache has the object", || {
+                server.request("GET", &cached_path, &Value::Null).is_some()
+            });
+            start.elapsed()
+        });
+
+        eprintln!("the watch cache was silent for {silence:.1?}");
+        assert!(!is_soak() || silence < Duration::from_secs(3));
+        drop(fault);
+        cluster.wait_healthy(member);
+    }
 }

@@ -276,10 +276,20 @@ fn lagging_member_times_out_instead_of_rejecting_unknown_token() {
 
         follower.link().drops_reads = true;
         let client = GrpcClient::connect(&impatient_server.address()).await;
-        for path in [RANGE, WATCH] {
-            let response = send_with_token(&client, FUTURE_TOKEN, path, Vec::new()).await;
+        let mut stream = open_with_token(&client, FUTURE_TOKEN, WATCH).await;
+        let create = pb::WatchCreateRequest { key: "key".into(), ..Default::default() };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        stream.send(&pb::WatchRequest { request_union }.encode_to_vec());
+        for _ in 0..2 {
+            let response = send_with_token(&client, FUTURE_TOKEN, RANGE, Vec::new()).await;
             response.assert_status(errors::TIMEOUT.code, errors::TIMEOUT.message);
         }
+
+        // The stream has outlasted two timeouts, and is judged once the member has caught up.
+        follower.link().drops_reads = false;
+        let message = stream.next().await.expect("the stream is still open");
+        let response = pb::WatchResponse::decode(message).expect("a response");
+        assert!(response.canceled, "{response:?}");
     });
 }
 
