@@ -2,7 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Read};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use crate::signal::{self, Signal};
@@ -58,6 +58,22 @@ impl InteractiveProcess {
                 }
             }
         }
+    }
+
+    /// Returns the lines of standard output that have arrived, and whether it has been closed.
+    pub fn take_stdout_lines(&self) -> (Vec<String>, bool) {
+        let mut lines = Vec::new();
+        loop {
+            match self.stdout_lines.try_recv() {
+                Ok(line) => lines.push(line),
+                Err(error) => return (lines, error == TryRecvError::Disconnected),
+            }
+        }
+    }
+
+    /// Returns the unread part of standard error that has arrived.
+    pub fn take_stderr(&self) -> String {
+        self.stderr_lines.try_iter().map(|line| line + "\n").collect()
     }
 
     /// Returns the next line of standard error.

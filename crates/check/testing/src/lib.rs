@@ -65,16 +65,19 @@ pub fn require_env_path(variable: &str, script: &str) -> PathBuf {
 
 /// External tools that tests may run: the name, a harmless argument with which to probe for it, and
 /// the Debian packages that provide it.
-const TOOLS: [(&str, &str, &str); 16] = [
+const TOOLS: [(&str, &str, &str); 19] = [
     ("busybox", "true", "busybox"),
     ("chromedriver", "--version", "chromium chromium-driver"),
     ("curl", "--version", "curl"),
     ("dpkg-deb", "--version", "dpkg"),
     ("go", "version", "golang-go, 1.26 or later"),
     ("ip", "-V", "iproute2"),
+    ("java", "--version", "default-jdk-headless"),
+    ("javac", "--version", "default-jdk-headless"),
     ("mkfs.btrfs", "-V", "btrfs-progs"),
     ("mkfs.ext4", "-V", "e2fsprogs"),
     ("mkfs.xfs", "-V", "xfsprogs"),
+    ("mvn", "--version", "maven"),
     ("nbdkit", "--version", "nbdkit nbdkit-plugin-python"),
     ("node", "--version", "nodejs npm"),
     ("npm", "--version", "npm"),

@@ -25,7 +25,8 @@ fn deletion_after(revision: i64) -> Event {
 
 /// Returns a request for the keys `a` and `b`.
 fn from_revision(start_revision: i64) -> pb::WatchCreateRequest {
-    let (key, range_end) = ("a".into(), "c".into());
+    let key = "a".into();
+    let range_end = "c".into();
     pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
 }
 
@@ -222,7 +223,8 @@ fn gap_in_history_is_detected_by_watcher_of_all_keys() {
     let event = || events(7, &[put("a", 7)]);
     stream.clone().watch(from_revision(6)).receive(event()).assert_correct();
 
-    let (key, range_end) = ("\0".into(), "\0".into());
+    let key = "\0".into();
+    let range_end = "\0".into();
     let all_keys = pb::WatchCreateRequest { key, range_end, ..from_revision(6) };
     stream.watch(all_keys).receive(event()).assert_breaks(EventsAreComplete);
 }

@@ -82,7 +82,8 @@ impl<'a> RecordedStream<'a> {
 
 fn create_request(keys: Keys, start_revision: i64) -> pb::WatchCreateRequest {
     let Keys { start, end } = keys;
-    let (key, range_end) = (start.into(), end.into());
+    let key = start.into();
+    let range_end = end.into();
     pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
 }
 

@@ -37,7 +37,7 @@ impl ProxyProcess {
 }
 
 /// Starts a proxy and waits until it listens.
-fn start_proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> ProxyProcess {
+pub(crate) fn start_proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> ProxyProcess {
     let address = format!("127.0.0.1:{port}");
     let mut command = Command::new(etcd);
     command

@@ -12,6 +12,7 @@ mod bad_input;
 mod bootstrap;
 mod certificates;
 mod chart;
+mod client_faults;
 mod ctl;
 mod debian_etcdctl;
 mod descriptors;
@@ -73,5 +74,6 @@ mod trial;
 mod v2;
 mod vm;
 mod watch_headers;
+mod watch_protocol;
 
 use mainstay_end_to_end::long_timeouts;

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use mainstay_end_to_end::{EtcdKind, require_tool};
 
-fn run_python_client_tests(kind: EtcdKind, flags: &[&str], module: &str, expected_summary: &str) {
+/// Installs the clients, and returns a command for the Python interpreter that has them.
+pub(crate) fn python_with_clients() -> Command {
     let python = require_tool("python3");
     let source_dir = third_party::source_dir("python");
     let directory = third_party::install_dir("python");
@@ -20,14 +21,19 @@ fn run_python_client_tests(kind: EtcdKind, flags: &[&str], module: &str, expecte
         .arg(&pins_file);
     third_party::install(&directory, &pins_file, &mut [venv_command, install_command]);
 
-    let mut test_command = Command::new(directory.join("venv/bin/python"));
-    test_command
-        .args(["-m", "unittest", module])
+    let mut command = Command::new(directory.join("venv/bin/python"));
+    command
         .current_dir(source_dir)
         .env("PYTHONDONTWRITEBYTECODE", "1")
         // The client's generated messages are for protobuf 3.19 or older, and newer versions only
         // accept them with the pure-Python parser.
         .env("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python");
+    command
+}
+
+fn run_python_client_tests(kind: EtcdKind, flags: &[&str], module: &str, expected_summary: &str) {
+    let mut test_command = python_with_clients();
+    test_command.args(["-m", "unittest", module]);
     third_party::check_client_with_flags(kind, flags, module, test_command, expected_summary);
 }
 

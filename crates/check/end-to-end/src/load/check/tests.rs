@@ -103,7 +103,8 @@ impl History {
 
     /// Adds a stream that watches all keys from `start_revision`, and receives `response`.
     fn receive(mut self, start_revision: i64, response: pb::WatchResponse) -> History {
-        let (key, range_end) = ("\0".into(), "\0".into());
+        let key = "\0".into();
+        let range_end = "\0".into();
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         let created = pb::WatchResponse { created: true, ..Default::default() };
