@@ -22,12 +22,9 @@ use mainstay_types::KeyRange;
 use crate::event::{EncodeFailure, EventBatch, EventKind, PrevKvError, SharedEventBatch};
 use crate::history::{CatchUpState, HistoryRead, HistoryReadId};
 use crate::index::{EventPosition, EventPositions, GroupPosition, WatcherIndex};
+use crate::pacing::{NewWatcher, StartPacer};
 use crate::recent::RecentBatches;
 use crate::response::{EncodedEvents, WatchReply, WatchResponseBody};
-
-/// Minimum time between two rounds of canceling new watchers that start at a compacted revision.
-/// Many clients repeat such a request without a pause, and rely on etcd taking this long.
-const COMPACTED_CANCEL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Identifies a watch stream. The caller chooses the number and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -130,8 +127,8 @@ pub(crate) enum WatcherPhase {
     Unsynced,
     /// Lagging, and waiting for the stream's outbox to drain.
     Blocked,
-    /// Lagging, and waiting for a history read, or to be canceled because its start is compacted.
-    /// Also the transient state between two phases.
+    /// Lagging, and waiting for a history read or for the [`StartPacer`]. Also the transient state
+    /// between two phases.
     CatchingUp,
     /// Canceled by the hub. The id stays in use until the client cancels the watcher, too.
     Canceled,
@@ -233,10 +230,7 @@ pub struct WatchHub {
     lagging_count: usize,
     pub(crate) recent_batches: RecentBatches,
     pub(crate) catch_up: CatchUpState,
-    /// The slots and serials of new watchers that start at a compacted revision.
-    compacted_watchers: Vec<(u32, u64)>,
-    /// The earliest time at which `compacted_watchers` may be canceled.
-    next_cancel_round: Duration,
+    start_pacer: StartPacer,
     /// Streams with progress requests, ordered by [`PendingProgress::oldest_revision`].
     pub(crate) progress_queue: BTreeSet<(i64, WatchStreamId)>,
     pub(crate) deadlines: BTreeSet<(Duration, WatchStreamId)>,
@@ -264,8 +258,7 @@ impl WatchHub {
             lagging_count: 0,
             recent_batches: RecentBatches::default(),
             catch_up: CatchUpState::default(),
-            compacted_watchers: Vec::new(),
-            next_cancel_round: Duration::ZERO,
+            start_pacer: StartPacer::default(),
             progress_queue: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             progress_interval: config.progress_interval,
@@ -417,33 +410,30 @@ impl WatchHub {
         );
 
         let Watcher { next_revision, serial, .. } = *self.watcher(slot);
-        if next_revision < self.compact_revision {
-            self.compacted_watchers.push((slot, serial));
-        } else {
+        let new_watcher = NewWatcher { slot, serial, start_revision };
+        if next_revision > self.revision
+            || self.start_pacer.admit(new_watcher, self.compact_revision)
+        {
             self.assign_watcher_phase(slot, host);
         }
     }
 
-    /// Sends the cancellations and periodic progress notifications that are due. Call this at
-    /// [`WatchHub::next_deadline`] or later.
+    /// Starts the new watchers whose wait is over, and sends the periodic progress notifications
+    /// that are due. Call this at [`WatchHub::next_deadline`] or later.
     pub fn tick(&mut self, now: Duration, host: &mut dyn WatchHost) {
-        if !self.compacted_watchers.is_empty() && now >= self.next_cancel_round {
-            self.next_cancel_round = now + COMPACTED_CANCEL_INTERVAL;
-            for (slot, serial) in std::mem::take(&mut self.compacted_watchers) {
-                if self.is_catching_up(slot, serial) {
-                    self.cancel_compacted_watcher(slot, host);
-                }
+        for NewWatcher { slot, serial, .. } in self.start_pacer.release(now) {
+            if self.is_catching_up(slot, serial) {
+                self.assign_watcher_phase(slot, host);
             }
-            self.clear_recent_batches_if_unused();
         }
+        self.clear_recent_batches_if_unused();
         self.send_periodic_progress(now, host);
     }
 
     /// Returns when [`WatchHub::tick`] next has work, which may be in the past.
     pub fn next_deadline(&self) -> Option<Duration> {
         let progress_deadline = self.deadlines.first().map(|&(deadline, _)| deadline);
-        let cancel_deadline = self.compacted_watchers.first().map(|_| self.next_cancel_round);
-        progress_deadline.into_iter().chain(cancel_deadline).min()
+        progress_deadline.into_iter().chain(self.start_pacer.next_deadline()).min()
     }
 
     /// Rejects a create request that failed one of the caller's checks. Sending the response

@@ -68,6 +68,7 @@ mod history;
 mod hub;
 mod index;
 mod interval;
+mod pacing;
 mod progress;
 mod recent;
 mod response;

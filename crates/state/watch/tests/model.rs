@@ -495,8 +495,11 @@ impl HubSimulation {
             self.deliver_store_message();
         }
         self.skip_to_store_revision();
-        self.now += Duration::from_secs(1);
-        self.hub.tick(self.now, &mut self.host);
+        // The first tick may only begin the round for which new watchers wait.
+        for _ in 0..2 {
+            self.now += Duration::from_secs(1);
+            self.hub.tick(self.now, &mut self.host);
+        }
 
         for _ in 0..10_000 {
             let mut is_busy = self.hub.run_catch_up_step(&mut self.host);

@@ -104,6 +104,19 @@ fn open_stream(handle: &WatchHandle) -> WatchStream {
     handle.open_stream(WatchClient { name: None, memory, needs_copies: false })
 }
 
+/// Advances whenever it is read, so that no new watcher waits long for the end of a round.
+#[derive(Default)]
+struct HastyClock(AtomicU64);
+
+impl Clock for HastyClock {
+    fn now(&self) -> Duration {
+        Duration::from_millis(self.0.fetch_add(100, Ordering::Relaxed))
+    }
+    fn wall(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
 pub(super) struct FrozenClock;
 
 impl Clock for FrozenClock {
@@ -181,7 +194,7 @@ fn set_up_without_threads() -> (WatchFixture, WatchWorkers) {
     let stats = Arc::new(Stats::default());
     let deps = WatchDeps {
         history: store.clone(),
-        clock: Arc::new(FrozenClock),
+        clock: Arc::new(HastyClock::default()),
         stats: stats.clone(),
         progress_interval: Duration::from_secs(600),
         seed: 1,

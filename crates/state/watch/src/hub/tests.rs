@@ -47,6 +47,7 @@ impl WatchHost for TestHost {
 struct HubFixture {
     hub: WatchHub,
     host: TestHost,
+    now: Duration,
 }
 
 const STREAM: WatchStreamId = WatchStreamId(7);
@@ -62,6 +63,7 @@ impl HubFixture {
 
         HubFixture {
             hub,
+            now: Duration::ZERO,
             host: TestHost {
                 capacity: usize::MAX,
                 outbox: VecDeque::new(),
@@ -99,11 +101,19 @@ impl HubFixture {
         batch
     }
 
-    fn tick(&mut self, now_millis: u64) {
-        self.hub.tick(Duration::from_millis(now_millis), &mut self.host);
+    fn advance_time(&mut self, millis: u64) {
+        self.now += Duration::from_millis(millis);
+        self.hub.tick(self.now, &mut self.host);
+    }
+
+    /// Lets the new watchers begin that the pacer holds back.
+    fn finish_round(&mut self) {
+        self.advance_time(0);
+        self.advance_time(100);
     }
 
     fn run_until_idle(&mut self) {
+        self.finish_round();
         while self.hub.run_catch_up_step(&mut self.host) {}
     }
 
@@ -165,7 +175,7 @@ fn watch_ids_are_unique_until_client_cancels_watcher() {
         request.watch_id = 9;
         request.start_revision = 2;
     });
-    fixture.tick(0);
+    fixture.finish_round();
     assert_eq!(fixture.next_response(), response(9, 0, WatchResponseBody::Compacted(5)));
     assert!(fixture.create_watcher(|request| request.watch_id = 9).watch_id == -1);
     fixture.hub.cancel(STREAM, 9, &mut fixture.host);
@@ -187,35 +197,53 @@ fn watch_can_start_at_but_not_below_compact_revision() {
     assert_eq!(fixture.next_response(), None);
 
     fixture.create_watcher(|request| request.start_revision = 4);
-    fixture.tick(0);
+    fixture.finish_round();
     assert_eq!(fixture.next_response(), response(1, 0, WatchResponseBody::Compacted(5)));
 }
 
 #[test]
-fn repeated_watch_from_compacted_revision_is_canceled_once_per_round() {
+fn watch_from_compacted_revision_is_canceled_at_end_of_round() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|request| request.start_revision = 4);
-    fixture.tick(1000);
-    assert_eq!(fixture.next_response(), response(0, 0, WatchResponseBody::Compacted(5)));
 
-    fixture.create_watcher(|request| request.start_revision = 4);
+    fixture.advance_time(1000);
     assert_eq!(fixture.hub.next_deadline(), Some(Duration::from_millis(1100)));
-    fixture.tick(1099);
+    fixture.advance_time(99);
     assert_eq!(fixture.next_response(), None);
-    fixture.tick(1100);
-    assert_eq!(fixture.next_response(), response(1, 0, WatchResponseBody::Compacted(5)));
+    fixture.advance_time(1);
+    assert_eq!(fixture.next_response(), response(0, 0, WatchResponseBody::Compacted(5)));
 }
 
 #[test]
-fn delayed_cancellation_spares_next_watcher_in_same_slot() {
+fn watch_from_past_revision_waits_only_if_it_repeats_one_of_same_round() {
+    let mut fixture = HubFixture::new();
+    let begins_at_once = |fixture: &mut HubFixture, start_revision| {
+        let unsynced_count = fixture.hub.unsynced.len();
+        fixture.create_watcher(|request| request.start_revision = start_revision);
+        fixture.hub.unsynced.len() > unsynced_count
+    };
+
+    assert!(begins_at_once(&mut fixture, 7));
+    assert!(begins_at_once(&mut fixture, 8));
+    assert!(!begins_at_once(&mut fixture, 7));
+
+    fixture.finish_round();
+    assert_eq!(fixture.hub.unsynced.len(), 3);
+    assert!(begins_at_once(&mut fixture, 8));
+    assert!(!begins_at_once(&mut fixture, 7), "the last one began in this round");
+}
+
+#[test]
+fn end_of_round_does_not_affect_next_watcher_in_same_slot() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|request| request.start_revision = 4);
     fixture.hub.cancel(STREAM, 0, &mut fixture.host);
     assert_eq!(fixture.next_response(), response(0, 10, WatchResponseBody::Canceled));
 
     fixture.create_watcher(|request| request.start_revision = 6);
+    fixture.hub.run_catch_up_step(&mut fixture.host);
     fixture.run_until_idle();
-    fixture.tick(0);
+    assert_eq!(fixture.host.reads.len(), 1);
     assert_eq!(fixture.next_response(), None);
 }
 
@@ -349,7 +377,7 @@ fn progress_request_gets_response_only_if_all_watchers_are_active() {
         request.watch_id = 6;
         request.start_revision = 1;
     });
-    fixture.tick(0);
+    fixture.finish_round();
     fixture.next_response();
     assert_eq!(fixture.request_progress(), None, "cancelled by compaction, not by the client");
     fixture.hub.cancel(STREAM, 6, &mut fixture.host);
@@ -602,6 +630,7 @@ fn failed_history_read_cancels_watchers_still_waiting_for_it() {
 
     fixture.hub.close_stream(STREAM);
     assert_eq!(fixture.hub.counts(), WatchCounts::default());
+    fixture.finish_round();
     assert_eq!(fixture.hub.next_deadline(), None);
 }
 
