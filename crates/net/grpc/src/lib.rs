@@ -8,6 +8,7 @@
 //! - [`first_message_len`] and [`encode_prefix`] frame messages, which may be
 //!   [compressed](MessageEncoding).
 //! - [`failover`] is how an unavailable member sends a client to another one.
+//! - [`timeout`] encodes and decodes a call's timeout.
 //! - [`encode_trailers`] encodes the result of a call.
 
 mod encoding;
@@ -16,6 +17,7 @@ pub mod failover;
 mod framing;
 pub mod method;
 mod status;
+pub mod timeout;
 mod trailers;
 
 pub use encoding::MessageEncoding;

@@ -6,7 +6,6 @@
 mod body;
 mod frame;
 mod serve;
-pub(crate) mod timeout;
 mod unsent;
 
 use std::future::Future;

@@ -20,7 +20,7 @@ use mainstay_connections::{
     AdmissionControl, ConnectionAdmission, MessageReservation, STREAM_WINDOW_BYTES,
 };
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, MessageEncoding, Status, failover};
+use mainstay_grpc::{Code, MessageEncoding, Status, failover, timeout};
 use mainstay_limits::memory::MemoryBudget;
 use mainstay_proto::Message;
 use mainstay_types::limits::RESET_CALLS_MAX;
@@ -54,6 +54,7 @@ const KV_CANCEL_DELAY: Duration = Duration::from_secs(10);
 const CANCELED_KV_BYTES_MAX: usize = 8 << 10;
 /// Limits how many canceled calls may use [`KV_CANCEL_DELAY`] concurrently.
 static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(RESET_CALLS_MAX / 8);
+const TIMEOUT_HEADER: &str = "grpc-timeout";
 /// Timeout for the proxy's own calls. The value matches clientv3's endpoint sync.
 const INTERNAL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -181,17 +182,41 @@ impl BackendCluster {
         Ok(())
     }
 
-    /// Selects the next connected member in round-robin order.
+    /// Selects the next connected member in round-robin order, for a call with these `headers`.
     ///
-    /// If there is none, it waits for as long as the client does, like etcd's proxy. An error would
-    /// fail writes during a short restart, and let clients retry without a pause.
-    async fn select_member(&self) -> SelectedMember {
-        loop {
-            if let Some(member) = self.try_select_member() {
-                return member;
-            }
-            self.member_connected.notified().await;
+    /// If there is none, it waits, like etcd's proxy. An error would fail writes during a short
+    /// restart, and let clients retry without a pause. The wait is deducted from the call's timeout.
+    ///
+    /// # Errors
+    /// Fails when that timeout expires. A client that is frozen or cut off cannot cancel the call,
+    /// and its write must not overwrite later ones once the cluster is back.
+    async fn select_member(&self, headers: &mut HeaderMap) -> Result<SelectedMember, Status> {
+        if let Some(member) = self.try_select_member() {
+            return Ok(member);
         }
+
+        let wait_for_member = async {
+            loop {
+                self.member_connected.notified().await;
+                if let Some(member) = self.try_select_member() {
+                    return member;
+                }
+            }
+        };
+        let timeout_header = headers.get(TIMEOUT_HEADER);
+        let Some(Ok(call_timeout)) = timeout_header.map(|value| timeout::parse(value.as_bytes()))
+        else {
+            return Ok(wait_for_member.await);
+        };
+
+        let started_at = Instant::now();
+        let result = tokio::time::timeout(call_timeout, wait_for_member).await;
+        let remaining_time = call_timeout.checked_sub(started_at.elapsed());
+        let (Ok(member), Some(remaining_time)) = (result, remaining_time) else {
+            return Err(Status::deadline_exceeded());
+        };
+        headers.insert(TIMEOUT_HEADER, timeout::encode(remaining_time));
+        Ok(member)
     }
 
     fn try_select_member(&self) -> Option<SelectedMember> {
@@ -256,7 +281,7 @@ impl BackendCluster {
         *request.headers_mut() = headers;
 
         loop {
-            let (member, mut sender) = self.select_member().await;
+            let (member, mut sender) = self.select_member(request.headers_mut()).await?;
             *request.uri_mut() = request_uri(&member.dialer, path)
                 .map_err(|error| Status::internal(error.to_string()))?;
 
@@ -555,6 +580,24 @@ impl<F: Future + 'static> Executor<F> for LocalExecutor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn call_waits_for_unreachable_cluster_until_its_timeout() {
+        let test = async {
+            let endpoints = ["127.0.0.1:1".to_owned()];
+            let budget = MemoryBudget::for_tests();
+            let backend =
+                BackendCluster::start(&endpoints, ClientOptions::default(), None, &budget)
+                    .expect("the endpoint is valid");
+            let mut headers = HeaderMap::new();
+            headers.insert(TIMEOUT_HEADER, HeaderValue::from_static("50m"));
+
+            let result = backend.select_member(&mut headers).await;
+
+            assert_eq!(result.err(), Some(Status::deadline_exceeded()));
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
+    }
 
     #[tokio::test]
     async fn proxy_serves_metrics_of_first_connected_member() {

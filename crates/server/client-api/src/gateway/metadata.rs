@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use mainstay_grpc::{Code, Status};
-
-use crate::grpc::timeout;
+use mainstay_grpc::{Code, Status, timeout};
 
 /// Headers with this prefix become metadata, without the prefix.
 const METADATA_HEADER_PREFIX: &str = "grpc-metadata-";

@@ -13,13 +13,13 @@ use http::{HeaderMap, HeaderValue, Method as HttpMethod, Request, Response, Stat
 use mainstay_connections::GrpcMessageReader;
 use mainstay_grpc::method::{Method, Rpc, RpcKind, route};
 use mainstay_grpc::{
-    Code, MessageEncoding, PREFIX_BYTES, Status, encode_prefix, encode_trailers, errors,
+    Code, MessageEncoding, PREFIX_BYTES, Status, encode_prefix, encode_trailers, errors, timeout,
 };
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
+use super::Service;
 use super::body::{ResponseBody, ResponseReceiver, StreamingCall};
 use super::frame::ResponseFrame;
-use super::{Service, timeout};
 use crate::api::{ClientConn, Protocol, RequestMessages, RpcCall};
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
 
@@ -242,7 +242,7 @@ pub(crate) async fn run_unary<S: Service>(
 /// Returns the status of a unary call that has reached the client's timeout.
 ///
 /// A write may still be executed. If this member's clock is faster than the client's, Go's client
-/// would repeat it after `DeadlineExceeded`. Repeating a lock or campaign finds the same key.
+/// would repeat it after `DeadlineExceeded`. A lock or campaign is withdrawn instead.
 fn timeout_status(method: &Method) -> Status {
     if method.is_read_only() || matches!(method.rpc, Rpc::Lock | Rpc::Campaign) {
         Status::deadline_exceeded()
