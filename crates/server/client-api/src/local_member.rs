@@ -259,6 +259,16 @@ impl LocalMember {
         self.election_timeout
     }
 
+    /// Returns how long the member has been without a leader, or `None` if it has one.
+    pub(crate) fn leaderless_time(&self) -> Option<Duration> {
+        self.handle.leaderless_time()
+    }
+
+    /// Returns whether the member knows a leader.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.raft_status().leader != MemberId::NONE
+    }
+
     /// Returns the quota of the backend in bytes, or `None` if there is no quota.
     pub(crate) fn quota_bytes(&self) -> Option<u64> {
         Quota::from_flag(self.options().quota_bytes).limit()

@@ -43,7 +43,6 @@ use mainstay_insight::InsightCollector;
 use mainstay_limits::memory::MemoryAccount;
 use mainstay_limits::{ClientLimits, Limit};
 use mainstay_proto::etcdserverpb::ResponseHeader;
-use mainstay_types::MemberId;
 use mainstay_types::limits::SMALL_RESERVATION_BYTES_MAX;
 
 use crate::api::{BuildPermits, RequestMessages, ResponseSink, RpcCall};
@@ -142,8 +141,9 @@ impl Services {
         let counter = if is_unary { &counters.unary } else { &counters.stream };
         counter.inc();
 
-        if self.member().raft_status().leader == MemberId::NONE && call.requires_leader() {
-            return Err(errors::NO_LEADER.status());
+        if !self.member().has_leader() && call.requires_leader() {
+            // Boxed, so that this rarely needed future does not enlarge the future of every call.
+            Box::pin(self.wait_for_election(call.method.rpc)).await?;
         }
 
         let mut caller = self.identify(call).await?;
@@ -256,10 +256,7 @@ impl Services {
             | Rpc::ChangeSettings => {
                 self.serve_insight_call(caller, call.method.rpc, request, out).await
             }
-            Rpc::Authenticate => {
-                call.client.has_tried_login.set(true);
-                self.authenticate(call, request, out).await
-            }
+            Rpc::Authenticate => self.authenticate(call, request, out).await,
             Rpc::AuthStatus
             | Rpc::AuthEnable
             | Rpc::AuthDisable
@@ -392,13 +389,32 @@ impl Services {
         errors::STOPPED.status()
     }
 
+    /// Waits until the member has a leader again, unless it has long been without one.
+    ///
+    /// A member gives up a dead leader at once, whereas etcd's still believe in it for an election
+    /// timeout. The dead leader's clients reconnect in that time. `no leader` would end their
+    /// watches for good, so a new watch stream gets as long as an open one.
+    async fn wait_for_election(&self, rpc: Rpc) -> Result<(), Status> {
+        let election_timeout = self.member().election_timeout();
+        let timeout_count = if rpc == Rpc::Watch { LEADERLESS_TIMEOUTS_MAX } else { 1 };
+        while let Some(leaderless_time) = self.member().leaderless_time() {
+            if leaderless_time >= election_timeout * timeout_count {
+                return Err(errors::NO_LEADER.status());
+            }
+            tokio::time::sleep(election_timeout / 20).await;
+        }
+        Ok(())
+    }
+
     /// Waits until there has been no leader for [`LEADERLESS_TIMEOUTS_MAX`] election timeouts.
     async fn wait_for_leader_loss(&self) {
-        let mut leaderless_timeouts = 0;
-        while leaderless_timeouts < LEADERLESS_TIMEOUTS_MAX {
-            tokio::time::sleep(self.member().election_timeout()).await;
-            let is_leaderless = self.member().raft_status().leader == MemberId::NONE;
-            leaderless_timeouts = if is_leaderless { leaderless_timeouts + 1 } else { 0 };
+        let time_max = self.member().election_timeout() * LEADERLESS_TIMEOUTS_MAX;
+        loop {
+            let leaderless_time = self.member().leaderless_time().unwrap_or_default();
+            if leaderless_time >= time_max {
+                return;
+            }
+            tokio::time::sleep(time_max - leaderless_time).await;
         }
     }
 

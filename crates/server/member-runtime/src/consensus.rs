@@ -417,7 +417,7 @@ impl Consensus {
         if self.has_planted_bug(SafetyStep::CountLearners) {
             is_view_linearizable |= is_lone_leader && !self.raft_node.is_only_member();
         }
-        self.shared.status.publish(&StatusUpdate {
+        let update = StatusUpdate {
             term: status.term,
             leader: status.leader,
             commit_index: status.commit,
@@ -425,7 +425,8 @@ impl Consensus {
             last_log_index: status.last,
             is_view_linearizable,
             is_lone_leader,
-        });
+        };
+        self.shared.status.publish(&update, &*self.shared.clock);
         self.publish_unavailability();
 
         self.shared.consensus.restrict_to_consensus_thread(self.is_stopping);

@@ -188,6 +188,12 @@ impl MemberHandle {
         }
     }
 
+    /// Returns how long the member has been without a leader, or `None` if it has one.
+    pub fn leaderless_time(&self) -> Option<Duration> {
+        let lost_at = self.shared.status.leaderless_since()?;
+        Some(self.shared.clock.now().saturating_sub(lost_at))
+    }
+
     /// Returns whether the disk is full and, if so, whether the cluster still needs this member.
     pub fn disk_state(&self) -> DiskState {
         self.shared.disk_state()

@@ -145,6 +145,29 @@ fn doctor_remedy_for_broken_link_makes_member_serve_again() {
 }
 
 #[test]
+fn call_that_requires_leader_waits_for_early_election() {
+    // With these ticks, the election is slow enough to be seen, and far shorter than its timeout.
+    let spec = ClusterSpec::unmixed("early-election", EtcdKind::Mainstay, 3);
+    let mut cluster =
+        spec.flag("--election-timeout=10000").flag("--heartbeat-interval=1000").start();
+    cluster.move_leader(LEADER);
+
+    let leader_id = cluster.nodes[LEADER].id;
+    cluster.nodes[LEADER].kill();
+    cluster.eventually("the follower has given up its leader", |cluster| {
+        (cluster.status(FAULTY).ok()?.leader != leader_id).then_some(())
+    });
+    let result = cluster.query(FAULTY, |client| async move {
+        let mut request =
+            tonic::Request::new(pb::RangeRequest { key: "key".into(), ..Default::default() });
+        request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
+        client.kv().range(request).await
+    });
+
+    result.expect("the read waits for the next leader");
+}
+
+#[test]
 #[ignore = "needs strace"]
 fn member_with_hung_disk_reports_revision_and_closes_watch_that_asks_for_progress() {
     let mut cluster = start_cluster("hung-watch", EtcdKind::Mainstay);

@@ -83,6 +83,7 @@ impl Services {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
+        call.client.has_tried_login.set(true);
         let request: pb::AuthenticateRequest = decode(request)?;
         let origin = ClientOrigin::from_address(&call.client.address);
         let patience = call.patience(self.member().request_timeout());

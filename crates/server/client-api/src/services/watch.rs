@@ -17,7 +17,6 @@ use mainstay_connections::reject_excess_call;
 use mainstay_failpoints::fail_delay;
 use mainstay_grpc::{Status, errors, failover};
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
-use mainstay_member_runtime::stats::Stats;
 use mainstay_member_runtime::{WatchCommand, WatchStream};
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{self as pb, watch_create_request::FilterType};
@@ -33,6 +32,7 @@ use super::Services;
 use super::watch_failover::StallTimer;
 use crate::api::{RequestMessages, ResponseSink};
 use crate::authz::{StreamAuth, WatchAuthorizer};
+use crate::local_member::LocalMember;
 
 impl Services {
     /// Connects a stream to the member's watch hub, and serves it until the client cancels it.
@@ -47,7 +47,7 @@ impl Services {
         let member = self.member();
         let link = RuntimeWatchLink {
             stream: member.open_watch_stream(stream_auth.client()),
-            stats: member.stats(),
+            member,
             stall_timer: is_movable.then(|| StallTimer::new(member.unavailability())),
         };
         let make_header = move || {
@@ -82,7 +82,7 @@ trait WatchLink {
 /// Connects one Watch stream to the runtime's watch hub and send metrics.
 struct RuntimeWatchLink<'a> {
     stream: WatchStream,
-    stats: &'a Stats,
+    member: &'a LocalMember,
     /// Is absent if the stream must stay on this member.
     stall_timer: Option<StallTimer>,
 }
@@ -98,7 +98,7 @@ impl WatchLink for RuntimeWatchLink<'_> {
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchReply>> {
         while self.stall_timer.as_mut().is_some_and(|timer| timer.poll_tick(cx).is_ready()) {
-            if self.stream.poll_ready(cx).is_ready() {
+            if self.member.has_leader() && self.stream.poll_ready(cx).is_ready() {
                 self.stream.send(WatchCommand::Move);
             }
         }
@@ -106,7 +106,7 @@ impl WatchLink for RuntimeWatchLink<'_> {
     }
 
     fn record_send(&self, kind: ResponseKind, event_count: usize, start: Instant) {
-        let stats = self.stats;
+        let stats = self.member.stats();
         let elapsed = start.elapsed();
         match kind {
             ResponseKind::Events => {

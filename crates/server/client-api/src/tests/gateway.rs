@@ -136,11 +136,12 @@ fn gateway_maps_headers_to_grpc_metadata() {
     let [_leader, server] = TestMember::start_cluster();
     let no_leader_error = "etcdserver: no leader";
     run(server.lose_leader());
+    let impatient_server = server.serve_with_short_timeouts();
 
     run(async {
         let range_with_headers = async |headers: &str| {
             let body = r#"{"key":"YQ==","serializable":true}"#;
-            post_json_with_headers(&server.address(), "/v3/kv/range", headers, body).await
+            post_json_with_headers(&impatient_server.address(), "/v3/kv/range", headers, body).await
         };
 
         let status = range_with_headers("hasleader: true\r\n").await.status;

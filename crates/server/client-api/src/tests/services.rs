@@ -192,7 +192,7 @@ fn calls_that_require_leader_fail_without_one() {
         assert_eq!(trailers["grpc-status"], "14");
         assert_eq!(trailers["grpc-message"], "etcdserver: no leader");
 
-        // New calls are rejected immediately, unless they do not require a leader.
+        // New calls are rejected too, unless they do not require a leader.
         let response = client.send(hasleader_request("/etcdserverpb.KV/Range"), body.clone()).await;
         assert_error(&response, errors::NO_LEADER);
         let response = client.send(client.request("/etcdserverpb.KV/Range"), body).await;

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use mainstay_env::Clock;
 use mainstay_raft_node::Unavailability;
 use mainstay_types::{Index, MemberId, Term};
 use parking_lot::Mutex;
@@ -20,6 +21,7 @@ pub(crate) struct ConsensusStatus {
     is_view_linearizable: AtomicBool,
     is_lone_leader: AtomicBool,
     leader_elected_at_ms: AtomicU64,
+    leader_lost_at_ms: AtomicU64,
     quorum_depends_on_full_disk: Mutex<Option<bool>>,
     unavailability: watch::Sender<Option<Unavailability>>,
 }
@@ -48,6 +50,12 @@ impl ConsensusStatus {
 
     pub(crate) fn has_leader(&self) -> bool {
         self.leader() != MemberId::NONE
+    }
+
+    /// Returns when the member gave up its last leader, unless it has a new one.
+    pub(crate) fn leaderless_since(&self) -> Option<Duration> {
+        let load_time = || Duration::from_millis(self.leader_lost_at_ms.load(Ordering::Acquire));
+        (!self.has_leader()).then(load_time)
     }
 
     pub(crate) fn commit_index(&self) -> Index {
@@ -94,7 +102,10 @@ impl ConsensusStatus {
     }
 
     /// Stores the term before the leader, so that a thread that sees a leader also sees its term.
-    pub(super) fn publish(&self, update: &StatusUpdate) {
+    pub(super) fn publish(&self, update: &StatusUpdate, clock: &dyn Clock) {
+        if update.leader.is_none() && self.has_leader() {
+            self.leader_lost_at_ms.store(to_millis(clock.now()), Ordering::Release);
+        }
         self.term.store(update.term.0, Ordering::Release);
         self.commit_index.store(update.commit_index.0, Ordering::Release);
         self.last_log_term.store(update.last_log_term.0, Ordering::Release);
@@ -105,11 +116,14 @@ impl ConsensusStatus {
     }
 
     pub(super) fn record_election(&self, now: Duration) {
-        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        self.leader_elected_at_ms.store(now_ms, Ordering::Release);
+        self.leader_elected_at_ms.store(to_millis(now), Ordering::Release);
     }
 
     pub(super) fn set_quorum_depends_on_full_disk(&self, depends: Option<bool>) {
         *self.quorum_depends_on_full_disk.lock() = depends;
     }
+}
+
+fn to_millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
