@@ -33,11 +33,9 @@ func main() {
 	exitOnError(err)
 
 	holdLeaseAndLock(client, name)
-	// The watchers that ask for progress have a stream of their own, like kube-apiserver's.
-	progressWatcher := clientv3.NewWatcher(client)
 	for _, key := range []string{"busy", "quiet"} {
 		watch(client, key, false)
-		watch(progressWatcher, key, true)
+		watch(client, key, true)
 	}
 
 	for _, deadline := range deadlines {
@@ -78,14 +76,18 @@ func holdLeaseAndLock(client *clientv3.Client, name string) {
 	}()
 }
 
-func watch(watcher clientv3.Watcher, key string, wantsProgress bool) {
+// watch watches a key. With wantsProgress, it also requires a leader, like kube-apiserver's caches.
+// The client gives such watchers a stream of their own.
+func watch(client *clientv3.Client, key string, wantsProgress bool) {
+	ctx := context.Background()
 	label := key
 	options := []clientv3.OpOption{clientv3.WithCreatedNotify()}
 	if wantsProgress {
 		label += "-with-progress"
+		ctx = clientv3.WithRequireLeader(ctx)
 		options = append(options, clientv3.WithProgressNotify())
 	}
-	responses := watcher.Watch(context.Background(), key, options...)
+	responses := client.Watch(ctx, key, options...)
 	if !(<-responses).Created {
 		log.Fatal("the watcher was not created")
 	}

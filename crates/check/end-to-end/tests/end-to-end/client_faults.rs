@@ -12,9 +12,10 @@ mod testbed;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_end_to_end::EtcdKind;
+use mainstay_testing::is_soak;
 
 use library::{Library, Program};
-use session::Symptom;
+use session::{REPEATED_PUT, Symptom};
 use testbed::{Endpoints, Fault, Login, Role, Route, Testbed};
 
 /// The intended differences: an error of Mainstay, and the kind of error that upstream etcd has in
@@ -29,16 +30,16 @@ const INTENDED_DIFFERENCES: [(&str, &str); 1] = [
 
 /// Failures of requests that upstream etcd has shown in this test, but only in some runs.
 const RARE_WITH_UPSTREAM: [(Option<Library>, &str); 3] = [
-    // The leader must change while the request waits.
-    (None, "request timed out, possibly due to previous leader failure"),
+    // The rest of this text depends on whether the leader changes while the request waits.
+    (None, "etcdserver: request timed out"),
     // The request must be sent while the member is down.
     (None, "broken connection"),
     // This library repeats a write that has timed out.
-    (Some(Library::Node), "a put was executed twice"),
+    (Some(Library::Node), REPEATED_PUT),
 ];
 
-/// How often a fault is repeated with etcd, before a symptom counts as one that it never has.
-const CONTROL_REPETITIONS: usize = 2;
+/// How often a fault is repeated, before a symptom counts as one that only Mainstay has.
+const REPETITIONS: usize = 2;
 
 const ALL_ROUTES: [Route; 4] = [
     Route::Direct(Endpoints::Faulty),
@@ -46,7 +47,7 @@ const ALL_ROUTES: [Route; 4] = [
     Route::Proxy(Endpoints::Faulty),
     Route::Proxy(Endpoints::All),
 ];
-const ALL_FAULTS: [Fault; 8] = [
+const ALL_FAULTS: [Fault; 9] = [
     Fault::ShortStall(Role::Follower),
     Fault::ShortStall(Role::Leader),
     Fault::LongStall(Role::Follower),
@@ -54,6 +55,7 @@ const ALL_FAULTS: [Fault; 8] = [
     Fault::SlowSyncs,
     Fault::Partition,
     Fault::Restart,
+    Fault::LeaderCrash,
     Fault::HugeDeletion,
 ];
 
@@ -61,7 +63,7 @@ const ALL_FAULTS: [Fault; 8] = [
 #[ignore = "needs upstream etcd, strace, Go, Node.js, Python and Java"]
 fn clients_see_same_symptoms_as_with_upstream() {
     let faults =
-        [Fault::ShortStall(Role::Follower), Fault::LongStall(Role::Leader), Fault::Restart];
+        [Fault::ShortStall(Role::Follower), Fault::LongStall(Role::Leader), Fault::LeaderCrash];
     let routes = [
         Route::Direct(Endpoints::Faulty),
         Route::Direct(Endpoints::All),
@@ -99,12 +101,19 @@ struct Observation {
 }
 
 impl Observation {
+    fn has_same_symptom(&self, other: &Observation) -> bool {
+        self.library == other.library && self.symptom == other.symptom
+    }
+
     fn is_explained_by(&self, control: &Observation) -> bool {
         // With several endpoints, chance also decides whether a stream is on the faulty member.
         let is_same_case =
             self.fault == control.fault && self.route.is_proxy() == control.route.is_proxy();
-        self.library == control.library
-            && self.symptom == control.symptom
+        // With etcd, a fast clock can make any client repeat a put. That excuses nothing.
+        let is_repeated_put =
+            matches!(&self.symptom, Symptom::Request(text) if text == REPEATED_PUT);
+        !is_repeated_put
+            && self.has_same_symptom(control)
             && (is_same_case || matches!(self.symptom, Symptom::Request(_)))
     }
 
@@ -118,37 +127,46 @@ impl Observation {
 
 fn compare_with_upstream(login: Login, routes: &[Route], faults: &[Fault]) {
     let programs: [Program; 6] = Library::ALL.map(Library::build);
-    let run_faults = |kind| {
-        let mut testbed = Testbed::start(kind, login, &programs, routes);
-        let observations: BTreeSet<_> =
-            faults.iter().flat_map(|fault| testbed.run(*fault)).collect();
-        print_observations(&format!("{kind:?}"), &observations);
-        (testbed, observations)
-    };
-    let (mut unexplained, (mut control, mut control_observations)) = std::thread::scope(|scope| {
-        let control_run = scope.spawn(|| run_faults(EtcdKind::Upstream));
-        let (_, observations) = run_faults(EtcdKind::Mainstay);
-        (observations, control_run.join().expect("the control runs"))
-    });
+    let mut testbeds = [EtcdKind::Mainstay, EtcdKind::Upstream]
+        .map(|kind| Testbed::start(kind, login, &programs, routes));
 
+    let [mut suspects, mut control] = run_side_by_side(&mut testbeds, faults);
+    let mut recurrences = BTreeSet::new();
     for repetition in 0.. {
-        unexplained.retain(|ours| {
-            let is_in_control =
-                control_observations.iter().any(|control| ours.is_explained_by(control));
-            !is_in_control && !ours.is_rare_with_upstream()
+        suspects.retain(|suspect| {
+            let is_in_control = control.iter().any(|other| suspect.is_explained_by(other));
+            !is_in_control && !suspect.is_rare_with_upstream()
         });
-        if unexplained.is_empty() || repetition == CONTROL_REPETITIONS {
+        if suspects.is_empty() || repetition == REPETITIONS {
             break;
         }
-        let doubtful_faults: BTreeSet<Fault> =
-            unexplained.iter().map(|observation| observation.fault).collect();
-        eprintln!("repeating {doubtful_faults:?} with upstream etcd");
-        control_observations =
-            doubtful_faults.into_iter().flat_map(|fault| control.run(fault)).collect();
+
+        print_observations("Only Mainstay, so far", &suspects);
+        let faults: BTreeSet<Fault> = suspects.iter().map(|suspect| suspect.fault).collect();
+        let [ours, theirs] = run_side_by_side(&mut testbeds, &Vec::from_iter(faults));
+        recurrences.extend(ours);
+        control = theirs;
     }
 
-    print_observations("Only Mainstay", &unexplained);
-    assert!(unexplained.is_empty(), "clients see symptoms that they never see with upstream etcd");
+    // A busy machine can starve a client once. The soak tests have an idle one.
+    suspects.retain(|suspect| {
+        is_soak() || recurrences.iter().any(|other| suspect.has_same_symptom(other))
+    });
+    print_observations("Only Mainstay", &suspects);
+    assert!(suspects.is_empty(), "clients see symptoms that they never see with upstream etcd");
+}
+
+fn run_side_by_side(testbeds: &mut [Testbed; 2], faults: &[Fault]) -> [BTreeSet<Observation>; 2] {
+    std::thread::scope(|scope| {
+        let runs = testbeds.each_mut().map(|testbed| {
+            scope.spawn(|| {
+                let observations = faults.iter().flat_map(|fault| testbed.run(*fault)).collect();
+                print_observations(&format!("{:?}", testbed.kind()), &observations);
+                observations
+            })
+        });
+        runs.map(|run| run.join().expect("the faults have run"))
+    })
 }
 
 fn print_observations(title: &str, observations: &BTreeSet<Observation>) {

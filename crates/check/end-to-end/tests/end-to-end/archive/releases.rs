@@ -17,7 +17,7 @@ use super::{
 use crate::previous_release::PREVIOUS_RELEASE;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// A build between releases has a version like `0.3.0-dev`, and stores no files.
+/// A build between releases has a version that ends in `-dev`, and stores no files.
 const IS_RELEASE: bool = env!("CARGO_PKG_VERSION_PRE").is_empty();
 /// Credentials of a non-root user. Logging in also verifies the stored password hash.
 const READER_CREDENTIALS: &str = "--user=reader:secret";

@@ -24,6 +24,8 @@ use regex::Regex;
 use super::INTENDED_DIFFERENCES;
 use super::library::Program;
 
+pub(super) const REPEATED_PUT: &str = "a put was executed twice";
+
 /// Something that a client would not have seen on a healthy cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Symptom {
@@ -148,7 +150,7 @@ fn session_symptom(text: &str) -> Symptom {
 fn classify_error(error: &str) -> String {
     static KINDS: LazyLock<[(Regex, &str); 3]> = LazyLock::new(|| {
         [
-            ("(?i)^(.*(etcdserver|mainstay|member).*)$", "$1"),
+            ("(?i)^(.*(etcdserver|mainstay|member is unavailable|cluster).*)$", "$1"),
             ("(?i)^.*deadline[ _]?exceeded.*$", "deadline exceeded"),
             ("(?i)^.*(connect|transport|socket|goaway|eof|io exception).*$", "broken connection"),
         ]

@@ -14,7 +14,7 @@ use mainstay_testing::{gate_or_soak, until};
 
 use super::Observation;
 use super::library::{Library, Program};
-use super::session::{Session, Symptom};
+use super::session::{REPEATED_PUT, Session, Symptom};
 use crate::fault::SyscallFault;
 use crate::grpc_proxy::{ProxyProcess, start_proxy};
 
@@ -39,6 +39,8 @@ pub(super) enum Fault {
     SlowSyncs,
     Partition,
     Restart,
+    /// The leader is killed and started again, so its clients reconnect during an election.
+    LeaderCrash,
     /// Keeps the appliers of all members busy.
     HugeDeletion,
 }
@@ -131,6 +133,10 @@ impl<'a> Testbed<'a> {
         Testbed { clients, _proxies: proxies, cluster, session_count: 0 }
     }
 
+    pub(super) fn kind(&self) -> EtcdKind {
+        self.cluster.nodes[FAULTY].kind
+    }
+
     /// Runs the clients through a fault, and returns what they have seen until they recovered.
     pub(super) fn run(&mut self, fault: Fault) -> Vec<Observation> {
         self.prepare(fault);
@@ -152,19 +158,28 @@ impl<'a> Testbed<'a> {
 
         let mut observations = Vec::new();
         for ClientSlot { program, route, session, .. } in &mut self.clients {
-            let symptoms = std::mem::take(&mut session.as_mut().expect("it has started").symptoms);
+            let session = session.as_mut().expect("it has started");
+            session.read_output();
+            let symptoms = std::mem::take(&mut session.symptoms);
             let observe =
                 |symptom| Observation { fault, library: program.library, route: *route, symptom };
             observations.extend(symptoms.into_iter().map(observe));
         }
+
+        let is_long = matches!(fault, Fault::LongStall(_) | Fault::SlowSyncs | Fault::Partition);
+        let is_failure =
+            |observation: &Observation| matches!(observation.symptom, Symptom::Request(_));
+        assert!(!is_long || observations.iter().any(is_failure), "{fault:?} has had no effect");
         observations
     }
 
     /// Brings the cluster and all clients into the state in which a fault begins: every watch is up
     /// to date, and the last event of the quiet key is compacted.
     fn prepare(&mut self, fault: Fault) {
-        let needs_faulty_leader =
-            matches!(fault, Fault::ShortStall(Role::Leader) | Fault::LongStall(Role::Leader));
+        let needs_faulty_leader = matches!(
+            fault,
+            Fault::ShortStall(Role::Leader) | Fault::LongStall(Role::Leader) | Fault::LeaderCrash
+        );
         self.cluster.move_leader(if needs_faulty_leader { FAULTY } else { HEALTHY });
         if fault == Fault::HugeDeletion {
             self.fill();
@@ -203,6 +218,11 @@ impl<'a> Testbed<'a> {
             }
             Fault::Restart => {
                 self.cluster.stop(FAULTY);
+                self.cluster.restart(FAULTY);
+            }
+            Fault::LeaderCrash => {
+                self.cluster.nodes[FAULTY].kill();
+                thread::sleep(SHORT_FAULT);
                 self.cluster.restart(FAULTY);
             }
             Fault::HugeDeletion => self.send(|client| async move {
@@ -264,7 +284,7 @@ impl<'a> Testbed<'a> {
 
     /// Waits until each client has succeeded in all its calls, and received `versions`.
     fn wait_for_recovery(&mut self, versions: &[(&str, i64)]) {
-        let is_upstream = self.cluster.nodes[FAULTY].kind == EtcdKind::Upstream;
+        let is_upstream = self.kind() == EtcdKind::Upstream;
         for ClientSlot { program, route, session, .. } in &mut self.clients {
             // Upstream's proxy cancels every renewal of Python's client, which closes its side of
             // the stream before the response. Waiting for one would only slow the test down.
@@ -310,7 +330,7 @@ impl<'a> Testbed<'a> {
             }
             let prefix = format!("writes/{}/", session.name);
             if repeated_writes.iter().any(|key| key.starts_with(prefix.as_bytes())) {
-                session.record(Symptom::Request("a put was executed twice".to_owned()));
+                session.record(Symptom::Request(REPEATED_PUT.to_owned()));
             }
         }
 
