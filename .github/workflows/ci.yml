@@ -69,7 +69,10 @@ jobs:
   # Hosted runners lack cgroup v1. The variable is the label of a disposable Debian machine that has
   # it, and runs jobs as root. Without the variable, this job shows as skipped.
   kubeadm:
-    if: vars.KUBEADM_RUNNER && github.event_name != 'pull_request'
+    needs: select-stages
+    if: >-
+      vars.KUBEADM_RUNNER && github.event_name != 'pull_request' &&
+      contains(needs.select-stages.outputs.stages, 'hosts')
     runs-on: ${{ vars.KUBEADM_RUNNER }}
     timeout-minutes: 90
     steps:
