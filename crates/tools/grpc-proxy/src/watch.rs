@@ -19,13 +19,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::HeaderMap;
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, MessageEncoding, Status, errors};
+use mainstay_grpc::{Code, MessageEncoding, Status};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 use pb::watch_request::RequestUnion;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
-use tokio::time::Instant;
 
 use crate::backend::{BackendCluster, extract_trailers};
 use crate::grpc::{
@@ -39,8 +38,6 @@ use coalesce::{ClientId, ClientWatchers, CoalescerOutput, INVALID_WATCH_ID, Watc
 
 /// Delay before a broken backend stream is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
-/// How long to keep retrying before clients that require a leader get a `NO_LEADER` error.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a progress request is repeated until the cluster responds. The cluster
 /// ignores the request while any watch on the stream is unsynced.
 const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,8 +46,9 @@ const ZERO_COPY_BYTES_MIN: usize = 4 << 10;
 /// Maximum size of a client's request: two keys of maximum length, plus a margin. If a member
 /// rejected a larger request, all watches on the shared stream would fail.
 pub(crate) const REQUEST_BYTES_MAX: usize = 4 * BOLT_KEY_BYTES_MAX;
-/// The request headers that are forwarded to the cluster.
-const FORWARDED_HEADERS: [&str; 3] = ["token", "authorization", "hasleader"];
+/// The request headers that are forwarded to the cluster. As with etcd's proxy, `hasleader` is not,
+/// so a watch outlasts the isolation of its member.
+const FORWARDED_HEADERS: [&str; 2] = ["token", "authorization"];
 
 /// Handles the `Watch` service, and owns all watch streams to the cluster.
 pub(crate) struct WatchProxy {
@@ -67,7 +65,7 @@ pub(crate) struct WatchProxy {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct StreamKey {
     /// The values of [`FORWARDED_HEADERS`], in the same order.
-    headers: [Option<Bytes>; 3],
+    headers: [Option<Bytes>; 2],
     /// The stream's only client, if the stream is not shared.
     dedicated_client: Option<ClientId>,
 }
@@ -90,11 +88,6 @@ impl StreamKey {
             }
         }
         headers
-    }
-
-    fn requires_leader(&self) -> bool {
-        let [_token, _authorization, has_leader] = &self.headers;
-        has_leader.as_ref().is_some_and(|value| value == "true")
     }
 }
 
@@ -181,24 +174,11 @@ impl WatchProxy {
 
     /// Keeps a backend stream open as long as it has clients.
     async fn keep_stream_open(self: Rc<Self>, backend_stream: Rc<BackendStream>) {
-        // When the current series of failures began. Any response resets it.
-        let mut first_failure_at: Option<Instant> = None;
         while !backend_stream.clients.borrow().is_empty() {
-            let has_response = Cell::new(false);
-            let Some(trailers) = self.run_stream(&backend_stream, &has_response).await else {
-                continue;
-            };
+            let Some(trailers) = self.run_stream(&backend_stream).await else { continue };
 
-            if has_response.get() {
-                first_failure_at = None;
-            }
-            let outage_start = *first_failure_at.get_or_insert_with(Instant::now);
             let status = trailers.status();
-            let has_timed_out =
-                backend_stream.key.requires_leader() && outage_start.elapsed() >= LEADER_TIMEOUT;
-            if is_fatal_status(&status) || has_timed_out {
-                let trailers =
-                    if has_timed_out { errors::NO_LEADER.status().into() } else { trailers };
+            if is_fatal_status(&status) {
                 for outbox in backend_stream.clients.borrow().values() {
                     outbox.close(trailers.0.clone());
                 }
@@ -215,11 +195,7 @@ impl WatchProxy {
 
     /// Opens one stream and runs it until it closes. Returns its trailers, or `None` if the stream
     /// must be reopened or is no longer needed.
-    async fn run_stream(
-        &self,
-        backend_stream: &BackendStream,
-        has_response: &Cell<bool>,
-    ) -> Option<ErrorTrailers> {
+    async fn run_stream(&self, backend_stream: &BackendStream) -> Option<ErrorTrailers> {
         let backend_requests = Rc::<Outbox>::default();
         *backend_stream.requests.borrow_mut() = Rc::clone(&backend_requests);
         let body = ProxyBody::Requests(OutboxReader::new(&backend_requests));
@@ -240,7 +216,6 @@ impl WatchProxy {
                 Default::default(),
             );
             while let Some(message) = messages.next().await? {
-                has_response.set(true);
                 let mut response: pb::WatchResponse = decode_message(message)?;
                 let kvs = response
                     .events
