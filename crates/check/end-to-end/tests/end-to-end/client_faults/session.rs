@@ -152,7 +152,10 @@ fn classify_error(error: &str) -> String {
         [
             ("(?i)^(.*(etcdserver|mainstay|member is unavailable|cluster).*)$", "$1"),
             ("(?i)^.*deadline[ _]?exceeded.*$", "deadline exceeded"),
-            ("(?i)^.*(connect|transport|socket|goaway|eof|io exception).*$", "broken connection"),
+            (
+                "(?i)^.*(connect|transport|socket|goaway|eof|io exception|network closed).*$",
+                "broken connection",
+            ),
         ]
         .map(|(pattern, kind)| (Regex::new(pattern).expect("valid pattern"), kind))
     });

@@ -1,6 +1,6 @@
 //! A cluster with a proxy and the programs of all client libraries, and its faults.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -80,7 +80,7 @@ pub(super) enum Login {
 
 pub(super) struct Testbed<'a> {
     clients: Vec<ClientSlot<'a>>,
-    _proxies: Vec<ProxyProcess>,
+    proxies: BTreeMap<Route, ProxyProcess>,
     cluster: ProcessCluster,
     session_count: usize,
 }
@@ -89,7 +89,6 @@ pub(super) struct Testbed<'a> {
 struct ClientSlot<'a> {
     program: &'a Program,
     route: Route,
-    endpoints: String,
     session: Option<Session>,
 }
 
@@ -107,30 +106,15 @@ impl<'a> Testbed<'a> {
             enable_auth(&mut cluster);
         }
 
-        let mut proxies = Vec::new();
         let mut clients = Vec::new();
-        for &route in routes {
-            let (Route::Direct(members) | Route::Proxy(members)) = route;
-            let mut endpoints = match members {
-                Endpoints::Faulty => cluster.nodes[FAULTY].endpoint(),
-                Endpoints::All => cluster.initial_endpoints(),
-            };
-            if route.is_proxy() {
-                let proxy = start_proxy(&kind.binary(), &endpoints, free_ports().client, &[]);
-                endpoints = proxy.address.clone();
-                proxies.push(proxy);
-            }
-
-            for program in programs {
-                clients.push(ClientSlot {
-                    program,
-                    route,
-                    endpoints: endpoints.clone(),
-                    session: None,
-                });
-            }
+        for program in programs {
+            clients.extend(routes.iter().map(|&route| ClientSlot {
+                program,
+                route,
+                session: None,
+            }));
         }
-        Testbed { clients, _proxies: proxies, cluster, session_count: 0 }
+        Testbed { clients, proxies: BTreeMap::new(), cluster, session_count: 0 }
     }
 
     pub(super) fn kind(&self) -> EtcdKind {
@@ -157,7 +141,7 @@ impl<'a> Testbed<'a> {
         self.check_keys_of_clients();
 
         let mut observations = Vec::new();
-        for ClientSlot { program, route, session, .. } in &mut self.clients {
+        for ClientSlot { program, route, session } in &mut self.clients {
             let session = session.as_mut().expect("it has started");
             session.read_output();
             let symptoms = std::mem::take(&mut session.symptoms);
@@ -190,7 +174,10 @@ impl<'a> Testbed<'a> {
             self.replace_ended_sessions();
             versions = self.change_watched_keys();
             self.wait_for_clients(&versions);
-            self.sessions().all(|session| !session.has_ended)
+            self.discard_proxies_of_ended_sessions();
+            let has_working_session =
+                |slot: &ClientSlot| slot.session.as_ref().is_some_and(|session| !session.has_ended);
+            self.clients.iter().all(has_working_session)
         });
 
         let revision = self.read("busy", "")[0].mod_revision;
@@ -251,13 +238,46 @@ impl<'a> Testbed<'a> {
         }
     }
 
+    /// Stops each proxy through which even a new session fails, and all its clients. Upstream's
+    /// proxy can stay broken after a fault.
+    fn discard_proxies_of_ended_sessions(&mut self) {
+        for ClientSlot { route, session, .. } in &self.clients {
+            if let Some(session) = session.as_ref().filter(|session| session.has_ended) {
+                eprintln!(
+                    "{:?}, {route:?}: {} fails without a fault: {:?}",
+                    self.kind(),
+                    session.name,
+                    session.symptoms
+                );
+                self.proxies.remove(route);
+            }
+        }
+
+        for ClientSlot { route, session, .. } in &mut self.clients {
+            if route.is_proxy() && !self.proxies.contains_key(route) {
+                *session = None;
+            }
+        }
+    }
+
     /// Starts a session for each client that has none that works, and waits until it is ready.
     fn replace_ended_sessions(&mut self) {
+        let etcd = self.kind().binary();
         for slot in &mut self.clients {
             if slot.session.as_ref().is_some_and(|session| !session.has_ended) {
                 continue;
             }
-            let mut args = vec![slot.endpoints.as_str()];
+
+            let (Route::Direct(members) | Route::Proxy(members)) = slot.route;
+            let mut endpoints = match members {
+                Endpoints::Faulty => self.cluster.nodes[FAULTY].endpoint(),
+                Endpoints::All => self.cluster.initial_endpoints(),
+            };
+            if slot.route.is_proxy() {
+                let start = || start_proxy(&etcd, &endpoints, free_ports().client, &[]);
+                endpoints = self.proxies.entry(slot.route).or_insert_with(start).address.clone();
+            }
+            let mut args = vec![endpoints.as_str()];
             args.extend(self.cluster.login.as_ref().map(|_| PASSWORD));
 
             self.session_count += 1;
@@ -285,7 +305,7 @@ impl<'a> Testbed<'a> {
     /// Waits until each client has succeeded in all its calls, and received `versions`.
     fn wait_for_recovery(&mut self, versions: &[(&str, i64)]) {
         let is_upstream = self.kind() == EtcdKind::Upstream;
-        for ClientSlot { program, route, session, .. } in &mut self.clients {
+        for ClientSlot { program, route, session } in &mut self.clients {
             // Upstream's proxy cancels every renewal of Python's client, which closes its side of
             // the stream before the response. Waiting for one would only slow the test down.
             let can_renew =
