@@ -88,7 +88,9 @@ fn soak_clients_see_same_symptoms_as_with_upstream_in_all_faults() {
 #[test]
 #[ignore = "soak: runs every client through every fault"]
 fn soak_clients_with_password_see_same_symptoms_as_with_upstream_in_all_faults() {
-    compare_with_upstream(Login::Password, &ALL_ROUTES, &ALL_FAULTS);
+    // Upstream's proxy renews no lease once authentication is enabled, so it cannot be the control.
+    let routes = [Route::Direct(Endpoints::Faulty), Route::Direct(Endpoints::All)];
+    compare_with_upstream(Login::Password, &routes, &ALL_FAULTS);
 }
 
 /// A symptom of one library, and the circumstances in which it appeared.
