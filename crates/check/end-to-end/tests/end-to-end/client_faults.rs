@@ -29,11 +29,13 @@ const INTENDED_DIFFERENCES: [(&str, &str); 1] = [
 ];
 
 /// Failures of requests that upstream etcd has shown in this test, but only in some runs.
-const RARE_WITH_UPSTREAM: [(Option<Library>, &str); 3] = [
+const RARE_WITH_UPSTREAM: [(Option<Library>, &str); 4] = [
     // The rest of this text depends on whether the leader changes while the request waits.
     (None, "etcdserver: request timed out"),
     // The request must be sent while the member is down.
     (None, "broken connection"),
+    // A renewal must be sent early in a partition, to wait for a leader in vain.
+    (None, "etcdserver: no leader"),
     // This library repeats a write that has timed out.
     (Some(Library::Node), REPEATED_PUT),
 ];

@@ -148,14 +148,13 @@ fn session_symptom(text: &str) -> Symptom {
 /// A server's text is kept, except for its numbers. The many words of libraries for a deadline or
 /// a broken connection are not, because they only say at which step it happened.
 fn classify_error(error: &str) -> String {
+    const BROKEN_CONNECTION: &str = "(?i)^.*(connect|econn|transport|socket|goaway|eof\
+                                     |io exception|network closed|channel closed).*$";
     static KINDS: LazyLock<[(Regex, &str); 3]> = LazyLock::new(|| {
         [
             ("(?i)^(.*(etcdserver|mainstay|member is unavailable|cluster).*)$", "$1"),
             ("(?i)^.*deadline[ _]?exceeded.*$", "deadline exceeded"),
-            (
-                "(?i)^.*(connect|transport|socket|goaway|eof|io exception|network closed).*$",
-                "broken connection",
-            ),
+            (BROKEN_CONNECTION, "broken connection"),
         ]
         .map(|(pattern, kind)| (Regex::new(pattern).expect("valid pattern"), kind))
     });
