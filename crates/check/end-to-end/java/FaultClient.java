@@ -70,6 +70,8 @@ public class FaultClient {
     CompletableFuture<Void> creation = new CompletableFuture<>();
     WatchOption options = WatchOption.builder().withCreateNotify(true).build();
     client.getWatchClient().watch(bytes(key), options, new Watch.Listener() {
+      private String lastError = "no error";
+
       public void onNext(WatchResponse response) {
         if (response.isCreatedNotify()) {
           if (creation.complete(null)) {
@@ -84,11 +86,12 @@ public class FaultClient {
       }
 
       public void onError(Throwable error) {
-        System.out.println("noticed an error of the watch of " + key + ": " + describe(error));
+        lastError = describe(error);
+        System.out.println("noticed an error of the watch of " + key + ": " + lastError);
       }
 
       public void onCompleted() {
-        System.out.println("ended watch of " + key);
+        System.out.println("ended watch of " + key + ": " + lastError);
       }
     });
     creation.get();

@@ -122,10 +122,18 @@ impl Observation {
     }
 
     fn is_rare_with_upstream(&self) -> bool {
-        let Symptom::Request(text) = &self.symptom else { return false };
-        RARE_WITH_UPSTREAM.iter().any(|(library, part)| {
-            library.is_none_or(|library| library == self.library) && text.contains(part)
-        })
+        match &self.symptom {
+            Symptom::Request(text) => RARE_WITH_UPSTREAM.iter().any(|(library, part)| {
+                library.is_none_or(|library| library == self.library) && text.contains(part)
+            }),
+            // If Java's gRPC writes to a socket that was just reset, it reports `UNKNOWN` (its issue
+            // 10120), and jetcd ends its watches. That happens with either server.
+            Symptom::Session(text) => {
+                self.library == Library::Java
+                    && self.fault.stops_member()
+                    && text.ends_with(": broken connection")
+            }
+        }
     }
 }
 

@@ -45,6 +45,12 @@ pub(super) enum Fault {
     HugeDeletion,
 }
 
+impl Fault {
+    pub(super) fn stops_member(self) -> bool {
+        matches!(self, Fault::Restart | Fault::LeaderCrash)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Follower,
@@ -154,6 +160,11 @@ impl<'a> Testbed<'a> {
         let is_failure =
             |observation: &Observation| matches!(observation.symptom, Symptom::Request(_));
         assert!(!is_long || observations.iter().any(is_failure), "{fault:?} has had no effect");
+
+        // Once it has canceled a shared watch, upstream's proxy sends new watchers of that key nothing.
+        if fault.stops_member() {
+            self.stop_proxies();
+        }
         observations
     }
 
@@ -174,10 +185,11 @@ impl<'a> Testbed<'a> {
             self.replace_ended_sessions();
             versions = self.change_watched_keys();
             self.wait_for_clients(&versions);
-            self.discard_proxies_of_ended_sessions();
-            let has_working_session =
-                |slot: &ClientSlot| slot.session.as_ref().is_some_and(|session| !session.has_ended);
-            self.clients.iter().all(has_working_session)
+            let Some(session) = self.sessions().find(|session| session.has_ended) else {
+                return true;
+            };
+            eprintln!("{} fails without a fault: {:?}", session.name, session.symptoms);
+            false
         });
 
         let revision = self.read("busy", "")[0].mod_revision;
@@ -238,26 +250,12 @@ impl<'a> Testbed<'a> {
         }
     }
 
-    /// Stops each proxy through which even a new session fails, and all its clients. Upstream's
-    /// proxy can stay broken after a fault.
-    fn discard_proxies_of_ended_sessions(&mut self) {
-        for ClientSlot { route, session, .. } in &self.clients {
-            if let Some(session) = session.as_ref().filter(|session| session.has_ended) {
-                eprintln!(
-                    "{:?}, {route:?}: {} fails without a fault: {:?}",
-                    self.kind(),
-                    session.name,
-                    session.symptoms
-                );
-                self.proxies.remove(route);
-            }
+    /// Stops the proxies and their clients, so that the next fault gets new ones.
+    fn stop_proxies(&mut self) {
+        for slot in self.clients.iter_mut().filter(|slot| slot.route.is_proxy()) {
+            slot.session = None;
         }
-
-        for ClientSlot { route, session, .. } in &mut self.clients {
-            if route.is_proxy() && !self.proxies.contains_key(route) {
-                *session = None;
-            }
-        }
+        self.proxies.clear();
     }
 
     /// Starts a session for each client that has none that works, and waits until it is ready.
