@@ -88,8 +88,8 @@ func watch(client *clientv3.Client, key string, wantsProgress bool) {
 		options = append(options, clientv3.WithProgressNotify())
 	}
 	responses := client.Watch(ctx, key, options...)
-	if !(<-responses).Created {
-		log.Fatal("the watcher was not created")
+	if response := <-responses; !response.Created {
+		log.Fatal("the watcher was not created: ", response.Err())
 	}
 	fmt.Println("watching", label)
 

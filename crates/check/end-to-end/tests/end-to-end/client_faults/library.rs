@@ -101,7 +101,10 @@ fn build_java() -> Command {
 
     // Many virtual machines start at once, and mostly wait.
     let mut java = Command::new(require_tool("java"));
-    java.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", &class_path, "FaultClient"]);
+    java.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
+    // The machine's own warnings would otherwise appear among the program's lines.
+    java.args(["-Xlog:disable", "-XX:-UsePerfData"]);
+    java.args(["-cp", &class_path, "FaultClient"]);
     java
 }
 

@@ -260,7 +260,7 @@ impl<'a> Testbed<'a> {
 
     /// Starts a session for each client that has none that works, and waits until it is ready.
     fn replace_ended_sessions(&mut self) {
-        let etcd = self.kind().binary();
+        let kind = self.kind();
         for slot in &mut self.clients {
             if slot.session.as_ref().is_some_and(|session| !session.has_ended) {
                 continue;
@@ -272,14 +272,14 @@ impl<'a> Testbed<'a> {
                 Endpoints::All => self.cluster.initial_endpoints(),
             };
             if slot.route.is_proxy() {
-                let start = || start_proxy(&etcd, &endpoints, free_ports().client, &[]);
+                let start = || start_proxy(&kind.binary(), &endpoints, free_ports().client, &[]);
                 endpoints = self.proxies.entry(slot.route).or_insert_with(start).address.clone();
             }
             let mut args = vec![endpoints.as_str()];
             args.extend(self.cluster.login.as_ref().map(|_| PASSWORD));
 
             self.session_count += 1;
-            let name = format!("{:?}-{}", slot.program.library, self.session_count);
+            let name = format!("{kind:?}-{:?}-{}", slot.program.library, self.session_count);
             slot.session = Some(Session::start(slot.program, name, &args));
         }
 
@@ -410,10 +410,14 @@ fn write_busy_key(endpoint: &str, credentials: Option<ClientCredentials>, is_ove
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let options = ClientOptions { credentials, ..long_timeouts::options() };
-        let client = Client::connect(endpoint, &options).await.expect("the client connects");
+        let mut client = None;
         while !is_over.load(Ordering::Relaxed) {
-            // The put may fail during the fault. The watches are judged by the key's versions.
-            let _ = put(&client, "busy").await;
+            // The login and the puts may fail during the fault. The watches are judged by the
+            // key's versions.
+            match &client {
+                None => client = Client::connect(endpoint, &options).await.ok(),
+                Some(client) => drop(put(client, "busy").await),
+            }
             tokio::time::sleep(BUSY_KEY_INTERVAL).await;
         }
     });
