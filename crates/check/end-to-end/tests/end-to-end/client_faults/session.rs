@@ -149,7 +149,7 @@ fn session_symptom(text: &str) -> Symptom {
 /// a broken connection are not, because they only say at which step it happened.
 fn classify_error(error: &str) -> String {
     const BROKEN_CONNECTION: &str = "(?i)^.*(connect|econn|transport|socket|goaway|eof\
-                                     |io exception|network closed|channel closed).*$";
+                                     |io exception|(network|channel) closed|broken pipe).*$";
     static KINDS: LazyLock<[(Regex, &str); 3]> = LazyLock::new(|| {
         [
             ("(?i)^(.*(etcdserver|mainstay|member is unavailable|cluster).*)$", "$1"),
