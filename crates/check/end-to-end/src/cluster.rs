@@ -46,6 +46,8 @@ pub struct ClusterSpec {
     pub with_relays: bool,
     /// Whether each member runs in its own network namespace.
     pub on_hosts: bool,
+    /// Whether each member has its data on its own volume.
+    pub on_volumes: bool,
     /// Number of log entries kept for slow followers after a snapshot, or 0 for etcd's default.
     pub snapshot_catchup_entries: u64,
     /// Ports of the first members. Further members get free ports.
@@ -106,6 +108,13 @@ impl ClusterSpec {
     #[must_use]
     pub fn on_hosts(mut self) -> ClusterSpec {
         self.on_hosts = true;
+        self
+    }
+
+    /// Puts the data of each member on a [volume](ClusterNode::volume), which requires root.
+    #[must_use]
+    pub fn on_volumes(mut self) -> ClusterSpec {
+        self.on_volumes = true;
         self
     }
 
@@ -220,6 +229,9 @@ impl ProcessCluster {
         node.env_vars = self.spec.env_vars.clone();
         if let Some(hosts) = &self.hosts {
             node.assign_host(hosts, member);
+        }
+        if self.spec.on_volumes {
+            node.create_volume();
         }
         if let Some(relays) = &self.relays {
             node.advertised_peer_port = relays.start_relay(member, node.peer_port, &used_ports);

@@ -19,6 +19,7 @@ pub mod long_timeouts;
 mod member;
 mod process;
 pub mod secrets;
+mod volume;
 
 pub use crash_loop::run_crash_loop;
 pub use etcd_kind::{EtcdKind, UpstreamVersion};
@@ -32,3 +33,4 @@ pub use mainstay_testing::{
 };
 pub use member::{LaunchSpec, StandaloneMember};
 pub use process::InteractiveProcess;
+pub use volume::create_data_dir_on_volume;

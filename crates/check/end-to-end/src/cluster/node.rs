@@ -7,9 +7,10 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 
 use mainstay_testing::{EtcdProcess, MemberFlags, MemberPorts, SimulatedHosts};
+use mainstay_volume::Volume;
 
 use crate::signal::Signal;
-use crate::{EtcdKind, UpstreamVersion, secrets};
+use crate::{EtcdKind, UpstreamVersion, create_data_dir_on_volume, secrets};
 
 /// A member's addresses and data directory, and its process while it is running.
 pub struct ClusterNode {
@@ -38,6 +39,7 @@ pub struct ClusterNode {
     pub(super) env_vars: Vec<(String, String)>,
     /// The simulated hosts and this member's index among them, if it has its own host.
     host: Option<(Arc<SimulatedHosts>, usize)>,
+    volume: Option<Volume>,
     /// The latest process, which is kept for its log after it exits.
     process: Option<EtcdProcess>,
     is_running: bool,
@@ -69,6 +71,7 @@ impl ClusterNode {
             mainstay_flags: Vec::new(),
             env_vars: Vec::new(),
             host: None,
+            volume: None,
             process: None,
             is_running: false,
             is_paused: false,
@@ -79,6 +82,19 @@ impl ClusterNode {
     pub(super) fn assign_host(&mut self, hosts: &Arc<SimulatedHosts>, host_index: usize) {
         self.address = hosts.address(host_index);
         self.host = Some((Arc::clone(hosts), host_index));
+    }
+
+    /// Makes the member keep its data on a new volume.
+    pub(super) fn create_volume(&mut self) {
+        self.volume = Some(create_data_dir_on_volume(&self.data_dir));
+    }
+
+    /// Returns the volume that holds the member's data, but not its log.
+    ///
+    /// # Panics
+    /// Panics unless the cluster was created [on volumes](super::ClusterSpec::on_volumes).
+    pub fn volume(&self) -> &Volume {
+        self.volume.as_ref().expect("the cluster is on volumes")
     }
 
     /// Returns `host:port` for clients.
@@ -224,6 +240,10 @@ impl ClusterNode {
 
 impl Drop for ClusterNode {
     fn drop(&mut self) {
+        // A process that waits for a hung volume cannot exit.
+        if let Some(volume) = &self.volume {
+            volume.resume();
+        }
         self.kill();
         if self.kind == EtcdKind::Mainstay {
             secrets::assert_no_password_logged(&self.log_path());

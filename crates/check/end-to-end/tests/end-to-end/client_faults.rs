@@ -54,7 +54,7 @@ const ALL_FAULTS: [Fault; 9] = [
     Fault::ShortStall(Role::Leader),
     Fault::LongStall(Role::Follower),
     Fault::LongStall(Role::Leader),
-    Fault::SlowSyncs,
+    Fault::SlowDisk,
     Fault::Partition,
     Fault::Restart,
     Fault::LeaderCrash,
@@ -62,7 +62,7 @@ const ALL_FAULTS: [Fault; 9] = [
 ];
 
 #[test]
-#[ignore = "needs upstream etcd, strace, Go, Node.js, Python and Java"]
+#[ignore = "needs upstream etcd, root, Go, Node.js, Python and Java"]
 fn clients_see_same_symptoms_as_with_upstream() {
     let faults =
         [Fault::ShortStall(Role::Follower), Fault::LongStall(Role::Leader), Fault::LeaderCrash];
@@ -75,9 +75,9 @@ fn clients_see_same_symptoms_as_with_upstream() {
 }
 
 #[test]
-#[ignore = "needs upstream etcd, strace, Go, Node.js, Python and Java"]
+#[ignore = "needs upstream etcd, root, Go, Node.js, Python and Java"]
 fn clients_with_password_see_same_symptoms_as_with_upstream() {
-    let faults = [Fault::SlowSyncs, Fault::Partition];
+    let faults = [Fault::SlowDisk, Fault::Partition];
     compare_with_upstream(Login::Password, &[Route::Direct(Endpoints::Faulty)], &faults);
 }
 

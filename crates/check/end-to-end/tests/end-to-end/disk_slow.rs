@@ -1,16 +1,17 @@
-//! Tests of members on a disk whose syncs take seconds, or never complete.
+//! Tests of members on a volume whose operations take a second, or never complete.
 //!
 //! These tests spend most of their time waiting. Tests start in alphabetical order, and this
 //! module's name sorts early, so the waiting overlaps with other tests.
 
 use std::time::{Duration, Instant};
 
-use crate::fault::SyscallFault;
 use crate::long_timeouts;
 use mainstay_client::Client;
 use mainstay_end_to_end::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_end_to_end::load::{Load, LoadOptions};
-use mainstay_end_to_end::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
+use mainstay_end_to_end::{
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, create_data_dir_on_volume,
+};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::runtime::Runtime;
 
@@ -45,13 +46,14 @@ pub(crate) async fn read_test_key(client: &Client, serializable: bool) -> pb::Ra
 /// With a slow disk, a write is acknowledged only after its sync, and reads do not wait for the
 /// disk.
 #[test]
-#[ignore = "needs strace"]
-fn slow_wal_sync_delays_writes_but_not_reads() {
-    const SYNC_DELAY: Duration = Duration::from_secs(5);
+#[ignore = "needs root"]
+fn slow_disk_delays_writes_but_not_reads() {
+    const LATENCY: Duration = Duration::from_secs(1);
     let directory = TestDirectory::new("slow-log");
-    // The request timeout grows with the election timeout, and must far exceed the sync delay.
+    // The request timeout grows with the election timeout, and must far exceed the latency.
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--election-timeout=10000");
+    let volume = create_data_dir_on_volume(&spec.data_dir);
     let member = spec.run();
 
     let runtime = current_thread_runtime();
@@ -72,51 +74,41 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
     };
     write_and_verify(&member, 100, "before the delay");
 
-    let wal_segment = spec.data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
-    let strace_action = format!("delay_exit={}", SYNC_DELAY.as_micros());
-    let path = wal_segment.display().to_string();
-    let syscall_fault = SyscallFault::inject(member.pid(), "fdatasync", &strace_action, &path);
+    volume.set_latency(LATENCY);
     runtime.block_on(async {
         let client = Client::connect(&member.endpoint(), &long_timeouts::options())
             .await
             .expect("the member accepts connections");
         let start_time = Instant::now();
         client.kv().txn(noop_txn()).await.expect("the write succeeds");
-        assert!(
-            start_time.elapsed() >= SYNC_DELAY,
-            "acknowledged after {:?}",
-            start_time.elapsed()
-        );
+        assert!(start_time.elapsed() >= LATENCY, "acknowledged after {:?}", start_time.elapsed());
 
+        let hang = volume.hang_until_dropped();
         let kv_client = client.kv();
         let pending_write =
             tokio::spawn(async move { kv_client.clone().txn(noop_txn()).await.map(drop) });
-        // If reads waited for the sync, the write would finish before this series of reads.
         for serializable in [true, false, true, false] {
             assert!(read_test_key(&client, serializable).await.kvs.is_empty());
         }
-        assert!(!pending_write.is_finished(), "reads must not wait for the disk");
+        assert!(!pending_write.is_finished(), "the write must wait for the disk");
+        drop(hang);
         pending_write.await.expect("the task does not panic").expect("the write succeeds");
     });
-    write_and_verify(&member, 16, "while every sync takes five seconds");
+    write_and_verify(&member, 16, "while every operation takes a second");
 
     member.kill();
-    drop(syscall_fault);
+    volume.set_latency(Duration::ZERO);
     let member = spec.run();
     write_and_verify(&member, 100, "after a restart");
 }
 
 /// A leader whose disk hangs loses its leadership to a member with a working disk.
 #[test]
-#[ignore = "needs strace"]
-fn leader_with_stuck_wal_sync_loses_leadership() {
-    let mut cluster = ClusterSpec::new("stuck-log", &[EtcdKind::Mainstay; 3]).start();
+#[ignore = "needs root"]
+fn leader_with_hung_disk_loses_leadership() {
+    let mut cluster = ClusterSpec::new("stuck-log", &[EtcdKind::Mainstay; 3]).on_volumes().start();
     let leader = cluster.wait_for_leader();
-    let node = &cluster.nodes[leader];
-    let wal_segment = node.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
-    let pid = node.pid().expect("the process runs");
-    let path = wal_segment.display().to_string();
-    let syscall_fault = SyscallFault::inject(pid, "fdatasync", "delay_exit=600000000", &path);
+    let _hang = cluster.nodes[leader].volume().hang_until_dropped();
 
     let follower = (leader + 1) % 3;
     let put_via_follower = |cluster: &ProcessCluster| {
@@ -137,5 +129,4 @@ fn leader_with_stuck_wal_sync_loses_leadership() {
         (leader_id != 0 && leader_id != cluster.nodes[leader].id).then_some(())
     });
     cluster.eventually("the new leader accepts writes", |cluster| put_via_follower(cluster).ok());
-    drop(syscall_fault);
 }

@@ -4,7 +4,6 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use mainstay_end_to_end::require_tool;
 use mainstay_testing::until;
@@ -32,19 +31,10 @@ impl SyscallFault {
         SyscallFault::attach(pid, syscall, action, &["-P", path])
     }
 
-    /// Keeps every sync of process `pid` from returning until the fault is dropped.
+    /// Keeps every sync of process `pid` from returning until the fault is dropped. Reads and
+    /// other writes continue, so a test of a hung disk needs a `Volume` instead.
     pub(crate) fn stall_syncs(pid: u32) -> SyscallFault {
         SyscallFault::attach(pid, "fsync,fdatasync", "delay_exit=600s", &[])
-    }
-
-    /// Makes every sync of process `pid` take `delay` longer.
-    pub(crate) fn delay_syncs(pid: u32, delay: Duration) -> SyscallFault {
-        SyscallFault::attach(
-            pid,
-            "fsync,fdatasync",
-            &format!("delay_exit={}ms", delay.as_millis()),
-            &[],
-        )
     }
 
     /// Kills process `pid` when one of its threads enters `syscall` for the `nth` time (1-based).

@@ -1,5 +1,6 @@
 //! One member of three is isolated, hangs or goes silent, and clients hardly notice.
 
+mod audit_log;
 mod kubernetes;
 mod statuses;
 
@@ -11,12 +12,12 @@ use mainstay_end_to_end::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_end_to_end::{EtcdKind, InteractiveProcess, long_timeouts, mainstay_binary};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{GoLoad, TIMEOUT, is_soak};
+use mainstay_volume::Hang;
 use pb::watch_request::RequestUnion;
 use serde_json::Value;
 use tokio_stream::StreamExt as _;
 use tonic::Code;
 
-use crate::fault::SyscallFault;
 use crate::grpc_proxy::start_mainstay_proxy;
 
 /// A cluster whose first member is the follower that gets the fault, and whose second member leads.
@@ -25,7 +26,15 @@ const LEADER: usize = 1;
 const HEALTHY: usize = 2;
 
 fn start_cluster(name: &'static str, kind: EtcdKind) -> ProcessCluster {
-    let mut cluster = ClusterSpec::unmixed(name, kind, 3).with_relays().start();
+    start_with_relays(ClusterSpec::unmixed(name, kind, 3))
+}
+
+fn start_cluster_on_volumes(name: &'static str, kind: EtcdKind) -> ProcessCluster {
+    start_with_relays(ClusterSpec::unmixed(name, kind, 3).on_volumes())
+}
+
+fn start_with_relays(spec: ClusterSpec) -> ProcessCluster {
+    let mut cluster = spec.with_relays().start();
     cluster.wait_for_cluster_version();
     cluster.move_leader(LEADER);
     cluster
@@ -43,11 +52,11 @@ fn isolate_faulty_member(cluster: &mut ProcessCluster) {
     wait_until_unavailable(cluster, "no_leader");
 }
 
-/// Stalls the member's syncs until the result is dropped, and commits an entry that it cannot store.
-fn stall_faulty_disk(cluster: &ProcessCluster) -> SyscallFault {
-    let fault = SyscallFault::stall_syncs(cluster.nodes[FAULTY].pid().expect("the member runs"));
+/// Hangs the member's volume until the result is dropped, and commits an entry that it cannot store.
+fn hang_faulty_disk(cluster: &ProcessCluster) -> Hang {
+    let hang = cluster.nodes[FAULTY].volume().hang_until_dropped();
     put(cluster, HEALTHY, "first");
-    fault
+    hang
 }
 
 fn put(cluster: &ProcessCluster, member: usize, key: &'static str) {
@@ -168,12 +177,12 @@ fn call_that_requires_leader_waits_for_early_election() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root"]
 fn member_with_hung_disk_reports_revision_and_closes_watch_that_asks_for_progress() {
-    let mut cluster = start_cluster("hung-watch", EtcdKind::Mainstay);
+    let mut cluster = start_cluster_on_volumes("hung-watch", EtcdKind::Mainstay);
     put(&cluster, FAULTY, "other");
     let revision = cluster.status(FAULTY).expect("the member responds").revision;
-    let _fault = stall_faulty_disk(&cluster);
+    let _hang = hang_faulty_disk(&cluster);
     wait_until_unavailable(&mut cluster, "disk");
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -190,9 +199,9 @@ fn member_with_hung_disk_reports_revision_and_closes_watch_that_asks_for_progres
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root"]
 fn member_with_hung_disk_keeps_streams_that_might_not_survive_a_move() {
-    let mut cluster = start_cluster("hung-streams", EtcdKind::Mainstay);
+    let mut cluster = start_cluster_on_volumes("hung-streams", EtcdKind::Mainstay);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let endpoint = cluster.nodes[FAULTY].endpoint();
     let open_stream = |api_version, progress_notify, tries_login| {
@@ -204,12 +213,12 @@ fn member_with_hung_disk_keeps_streams_that_might_not_survive_a_move() {
         ("the client would log in", open_stream("3.7", true, true)),
     ];
 
-    let fault = stall_faulty_disk(&cluster);
+    let hang = hang_faulty_disk(&cluster);
     wait_until_unavailable(&mut cluster, "disk");
     // The member has considered all streams by the time that it closes a later one.
     let moved_stream = open_stream("3.7", true, false);
     runtime.block_on(moved_stream.collect::<Vec<_>>());
-    drop(fault);
+    drop(hang);
     put(&cluster, HEALTHY, "quiet");
 
     for (case, mut stream) in kept_streams {
@@ -247,15 +256,15 @@ async fn open_watch(
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root"]
 fn watch_of_etcdctl_with_progress_notify_leaves_member_with_hung_disk() {
-    let cluster = start_cluster("hung-tools", EtcdKind::Mainstay);
+    let cluster = start_cluster_on_volumes("hung-tools", EtcdKind::Mainstay);
     put(&cluster, FAULTY, "key0");
     let args = ["watch", "key", "--prefix", "--rev=1", "--progress-notify"];
     let watch = InteractiveProcess::start(&mut etcdctl(&cluster.initial_endpoints(), &args));
     while watch.next_stdout_line() != "key0" {}
 
-    let _fault = stall_faulty_disk(&cluster);
+    let _hang = hang_faulty_disk(&cluster);
     run_etcdctl(&cluster.nodes[HEALTHY].endpoint(), &["put", "key1", "value"]);
     let mut keys = std::iter::repeat_with(|| watch.next_stdout_line());
     assert_eq!(keys.find(|line| line.starts_with("key")).as_deref(), Some("key1"));
@@ -280,13 +289,13 @@ fn watch_of_etcdctl_leaves_isolated_member_and_fails_once_no_member_has_leader()
 }
 
 #[test]
-#[ignore = "needs Go and strace"]
+#[ignore = "needs Go and root"]
 fn go_client_with_all_endpoints_avoids_member_with_hung_disk() {
-    let mut cluster = start_cluster("go-hung", EtcdKind::Mainstay);
+    let mut cluster = start_cluster_on_volumes("go-hung", EtcdKind::Mainstay);
     let load = GoLoad::start(&[cluster.initial_endpoints()], TIMEOUT).expect("the load starts");
     wait_for_revisions(&mut cluster, HEALTHY, 10);
 
-    let _fault = stall_faulty_disk(&cluster);
+    let _hang = hang_faulty_disk(&cluster);
     wait_until_unavailable(&mut cluster, "disk");
     let revision = cluster.status(HEALTHY).expect("the member responds").revision;
     let pending_requests = read_metric(&cluster, "etcd_server_proposals_pending");

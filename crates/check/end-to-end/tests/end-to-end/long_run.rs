@@ -17,7 +17,7 @@ use mainstay_end_to_end::{EtcdKind, LaunchSpec, TestDirectory, mainstay_binary};
 use mainstay_testing::until;
 use serde_json::Value;
 
-use crate::{kube_apiserver, long_timeouts};
+use crate::long_timeouts;
 
 /// Number of samples per run, regardless of its duration.
 const SAMPLE_COUNT: u32 = 480;
@@ -47,7 +47,11 @@ fn soak_resource_usage_stays_flat_under_kube_apiserver_load() {
         format!("--etcd-compaction-interval={compaction_interval_secs}s"),
         format!("--event-ttl={compaction_interval_secs}s"),
     ];
-    let server = kube_apiserver::start(&directory, &endpoints, &[&flags[0], &flags[1]]);
+    let server = mainstay_testing::KubeApiserver::start(
+        directory.path(),
+        &endpoints,
+        &[&flags[0], &flags[1]],
+    );
     let mut load = load::KubeLoad::new(&server);
 
     let results_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("long-run-{minutes}"));

@@ -347,7 +347,8 @@ fn soak_etcdctl_trial_stays_in_sync_under_kube_apiserver_load() {
     let directory = TestDirectory::new("trial-kube");
     let member = start_upstream(&directory);
     let flags = ["--etcd-compaction-interval=2s"];
-    let _server = crate::kube_apiserver::start(&directory, &[member.endpoint()], &flags);
+    let _server =
+        mainstay_testing::KubeApiserver::start(directory.path(), &[member.endpoint()], &flags);
 
     let endpoint = member.endpoint();
     let trial = TrialProcess::start(&directory, &member, "--hash --compare-every=2s");

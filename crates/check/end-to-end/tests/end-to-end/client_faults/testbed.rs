@@ -11,11 +11,11 @@ use mainstay_end_to_end::{EtcdKind, free_ports, long_timeouts, mainstay_binary};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_testing::{gate_or_soak, until};
+use mainstay_volume::Volume;
 
 use super::Observation;
 use super::library::{Library, Program};
 use super::session::{REPEATED_PUT, Session, Symptom};
-use crate::fault::SyscallFault;
 use crate::grpc_proxy::{ProxyProcess, start_proxy};
 
 const FAULTY: usize = 0;
@@ -35,8 +35,8 @@ const BUSY_KEY_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) enum Fault {
     ShortStall(Role),
     LongStall(Role),
-    /// Each sync of a follower takes four seconds, so it is unavailable again and again.
-    SlowSyncs,
+    /// Each operation of a follower's disk takes four seconds, so it is unavailable again and again.
+    SlowDisk,
     Partition,
     Restart,
     /// The leader is killed and started again, so its clients reconnect during an election.
@@ -105,7 +105,7 @@ impl<'a> Testbed<'a> {
         programs: &'a [Program],
         routes: &[Route],
     ) -> Testbed<'a> {
-        let spec = ClusterSpec::unmixed("client-faults", kind, 3).with_relays();
+        let spec = ClusterSpec::unmixed("client-faults", kind, 3).with_relays().on_volumes();
         let mut cluster = spec.flag("--bcrypt-cost=4").flag("--max-txn-ops=10000").start();
         cluster.wait_for_cluster_version();
         if login == Login::Password {
@@ -156,7 +156,7 @@ impl<'a> Testbed<'a> {
             observations.extend(symptoms.into_iter().map(observe));
         }
 
-        let is_long = matches!(fault, Fault::LongStall(_) | Fault::SlowSyncs | Fault::Partition);
+        let is_long = matches!(fault, Fault::LongStall(_) | Fault::SlowDisk | Fault::Partition);
         let is_failure =
             |observation: &Observation| matches!(observation.symptom, Symptom::Request(_));
         assert!(!is_long || observations.iter().any(is_failure), "{fault:?} has had no effect");
@@ -203,12 +203,14 @@ impl<'a> Testbed<'a> {
     }
 
     fn inject(&mut self, fault: Fault) {
-        let pid = self.cluster.nodes[FAULTY].pid().expect("the member runs");
+        let volume = self.cluster.nodes[FAULTY].volume();
         match fault {
-            Fault::ShortStall(_) => hold(SyscallFault::stall_syncs(pid), SHORT_FAULT),
-            Fault::LongStall(_) => hold(SyscallFault::stall_syncs(pid), LONG_FAULT),
-            Fault::SlowSyncs => {
-                hold(SyscallFault::delay_syncs(pid, Duration::from_secs(4)), 2 * LONG_FAULT);
+            Fault::ShortStall(_) => hang_for(volume, SHORT_FAULT),
+            Fault::LongStall(_) => hang_for(volume, LONG_FAULT),
+            Fault::SlowDisk => {
+                volume.set_latency(Duration::from_secs(4));
+                thread::sleep(2 * LONG_FAULT);
+                volume.set_latency(Duration::ZERO);
             }
             Fault::Partition => {
                 self.cluster.partition(&[FAULTY], &[1, 2]);
@@ -402,7 +404,8 @@ fn enable_auth(cluster: &mut ProcessCluster) {
 }
 
 /// Keeps a fault for `duration`.
-fn hold(_fault: SyscallFault, duration: Duration) {
+fn hang_for(volume: &Volume, duration: Duration) {
+    let _hang = volume.hang_until_dropped();
     thread::sleep(duration);
 }
 

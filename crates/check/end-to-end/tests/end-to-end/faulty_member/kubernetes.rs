@@ -4,12 +4,10 @@ use std::time::{Duration, Instant};
 
 use mainstay_end_to_end::cluster::ProcessCluster;
 use mainstay_end_to_end::{EtcdKind, TestDirectory};
-use mainstay_testing::{is_soak, until};
-use serde_json::{Value, json};
+use mainstay_testing::{KubeApiserver, is_soak, until};
+use serde_json::json;
 
-use super::{FAULTY, LEADER, put, stall_faulty_disk, start_cluster};
-use crate::fault::SyscallFault;
-use crate::kube_apiserver;
+use super::{FAULTY, LEADER, hang_faulty_disk, put, start_cluster_on_volumes};
 
 const FAULT_DURATION: Duration = Duration::from_secs(60);
 const CREATE_INTERVAL: Duration = Duration::from_millis(200);
@@ -19,22 +17,14 @@ const FAILED_CREATES_MAX: usize = 5;
 
 /// Creates objects for [`FAULT_DURATION`] after `inject_fault`, whose result is kept meanwhile.
 fn check_control_plane_survives<T>(name: &'static str, inject_fault: fn(&ProcessCluster) -> T) {
-    let cluster = start_cluster(name, EtcdKind::Mainstay);
+    let cluster = start_cluster_on_volumes(name, EtcdKind::Mainstay);
     let directory = TestDirectory::new(name);
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
-    let server = kube_apiserver::start(&directory, &endpoints, &[]);
-    until("the API server is ready", || server.request("GET", "/readyz", &Value::Null).is_some());
+    let server = KubeApiserver::start(directory.path(), &endpoints, &[]);
+    server.wait_ready();
 
     // Each holds a lease of its own, so that all three can exit.
-    let managers = ["first", "second", "third"].map(|lease_name| {
-        let manager = server.start_controller_manager(&directory, lease_name);
-        let path =
-            format!("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{lease_name}");
-        until("the controller manager leads", || {
-            server.request("GET", &path, &Value::Null).is_some()
-        });
-        manager
-    });
+    let managers = ["first", "second", "third"].map(|name| server.start_controller_manager(name));
 
     let _fault = inject_fault(&cluster);
     let start = Instant::now();
@@ -61,26 +51,26 @@ fn check_control_plane_survives<T>(name: &'static str, inject_fault: fn(&Process
 }
 
 #[test]
-#[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
+#[ignore = "soak: needs root, and kube-apiserver from .ci/kubernetes"]
 fn soak_controller_managers_survive_broken_link() {
     check_control_plane_survives("kube-link", |cluster| cluster.partition(&[FAULTY], &[LEADER]));
 }
 
 #[test]
-#[ignore = "soak: needs kube-apiserver from .ci/kubernetes, and strace"]
+#[ignore = "soak: needs root, and kube-apiserver from .ci/kubernetes"]
 fn soak_controller_managers_survive_hung_disk() {
-    check_control_plane_survives("kube-disk", stall_faulty_disk);
+    check_control_plane_survives("kube-disk", hang_faulty_disk);
 }
 
 /// Each member hangs in turn, because the cache's stream may be on any of them.
 #[test]
-#[ignore = "soak: needs kube-apiserver from .ci/kubernetes, and strace"]
+#[ignore = "soak: needs root, and kube-apiserver from .ci/kubernetes"]
 fn soak_watch_cache_follows_writes_while_one_disk_hangs() {
-    let mut cluster = start_cluster("kube-cache", EtcdKind::Mainstay);
+    let mut cluster = start_cluster_on_volumes("kube-cache", EtcdKind::Mainstay);
     let directory = TestDirectory::new("kube-cache");
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
-    let server = kube_apiserver::start(&directory, &endpoints, &[]);
-    until("the API server is ready", || server.request("GET", "/readyz", &Value::Null).is_some());
+    let server = KubeApiserver::start(directory.path(), &endpoints, &[]);
+    server.wait_ready();
 
     for member in 0..3 {
         let healthy_member = (member + 1) % 3;
@@ -89,22 +79,19 @@ fn soak_watch_cache_follows_writes_while_one_disk_hangs() {
         let path = "/api/v1/namespaces/default/configmaps";
         let cached_path = format!("{path}/{name}?resourceVersion=0");
 
-        let fault =
-            SyscallFault::stall_syncs(cluster.nodes[member].pid().expect("the member runs"));
+        let hang = cluster.nodes[member].volume().hang_until_dropped();
         let start = Instant::now();
         put(&cluster, healthy_member, "key");
         let silence = std::thread::scope(|scope| {
             // The create may wait for the faulty member, after the others have executed it.
             scope.spawn(|| server.request("POST", path, &json!({"metadata": {"name": name}})));
-            until("the cache has the object", || {
-                server.request("GET", &cached_path, &Value::Null).is_some()
-            });
+            until("the cache has the object", || server.get(&cached_path).is_some());
             start.elapsed()
         });
 
         eprintln!("the watch cache was silent for {silence:.1?}");
         assert!(!is_soak() || silence < Duration::from_secs(3));
-        drop(fault);
+        drop(hang);
         cluster.wait_healthy(member);
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::Code;
 
-use super::{FAULTY, HEALTHY, LEADER, put, stall_faulty_disk, start_cluster};
+use super::{FAULTY, HEALTHY, LEADER, hang_faulty_disk, put, start_cluster_on_volumes};
 
 const LEASE_ID: i64 = 7;
 /// How long a call may take before it counts as hanging. The request timeout is 7 s.
@@ -87,7 +87,7 @@ async fn send_calls(endpoint: String) -> CallCodes {
 /// Compares the codes after `inject_fault`, whose result is kept during the calls.
 fn compare_codes<T>(name: &'static str, inject_fault: fn(&mut ProcessCluster) -> T) {
     let collect_codes = |kind| {
-        let mut cluster = start_cluster(name, kind);
+        let mut cluster = start_cluster_on_volumes(name, kind);
         let grant = pb::LeaseGrantRequest { id: LEASE_ID, ttl: 1000 };
         let result =
             cluster.query(FAULTY, |client| async move { client.lease().lease_grant(grant).await });
@@ -111,7 +111,7 @@ fn compare_codes<T>(name: &'static str, inject_fault: fn(&mut ProcessCluster) ->
 }
 
 #[test]
-#[ignore = "needs upstream etcd"]
+#[ignore = "needs upstream etcd and root"]
 fn calls_without_leader_fail_with_upstream_codes() {
     compare_codes("codes-isolated", |cluster| {
         cluster.partition(&[FAULTY], &[LEADER, HEALTHY]);
@@ -122,11 +122,11 @@ fn calls_without_leader_fail_with_upstream_codes() {
 }
 
 #[test]
-#[ignore = "needs upstream etcd and strace"]
+#[ignore = "needs upstream etcd and root"]
 fn calls_on_stalled_disk_fail_with_upstream_codes() {
     compare_codes("codes-stalled", |cluster| {
-        let fault = stall_faulty_disk(cluster);
+        let hang = hang_faulty_disk(cluster);
         put(cluster, HEALTHY, "second");
-        fault
+        hang
     });
 }

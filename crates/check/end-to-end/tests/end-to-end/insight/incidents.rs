@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use mainstay_testing::until;
 
 use super::*;
-use crate::fault::SyscallFault;
 
 /// How reports identify the client of the user `app`.
 const APP_CLIENT: &str = "app 127.0.0.1";
@@ -204,18 +203,12 @@ fn wait_for_diagnosis(fixture: &InsightFixture, cause: &str, inject_fault: impl 
 
 /// Incident 6: requests are slow because of the disk.
 #[test]
-#[ignore = "needs strace"]
-fn slow_request_is_attributed_to_disk_when_fdatasync_is_delayed() {
-    let fixture = InsightFixture::start_mainstay();
+#[ignore = "needs root"]
+fn slow_request_is_attributed_to_disk_when_volume_is_slow() {
+    let cluster_spec = ClusterSpec::new("insight", &[EtcdKind::Mainstay]).on_volumes();
+    let fixture = InsightFixture::start(cluster_spec);
     let node = &fixture.cluster.nodes[0];
-    let strace_action = "delay_exit=400000";
-    let wal_path = node.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
-    let _fault = SyscallFault::inject(
-        node.pid().expect("the member is running"),
-        "fdatasync",
-        strace_action,
-        &wal_path.display().to_string(),
-    );
+    node.volume().set_latency(Duration::from_millis(400));
 
     wait_for_diagnosis(&fixture, "the disk of m1", || fixture.put("/slow", ""));
     assert_contains(&node.log(), r#""request content":"key:\"/slow\""#);

@@ -132,7 +132,8 @@ fn soak_trace_contains_spans_from_kube_apiserver_and_member() {
     std::fs::write(directory.path().join("tracing"), tracing_config.to_string())
         .expect("write the file");
     let flags = ["--tracing-config-file=tracing"];
-    let _server = crate::kube_apiserver::start(&directory, &[member.endpoint()], &flags);
+    let _server =
+        mainstay_testing::KubeApiserver::start(directory.path(), &[member.endpoint()], &flags);
 
     // No client is needed: the API server creates the system namespaces through its own API.
     let mut apiserver_traces = BTreeSet::new();

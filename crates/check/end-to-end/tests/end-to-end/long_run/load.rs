@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mainstay_testing::until;
 use serde_json::{Value, json};
 
-use crate::kube_apiserver::KubeApiserver;
+use mainstay_testing::KubeApiserver;
 
 const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 const SECRETS_PATH: &str = "/api/v1/namespaces/default/secrets";

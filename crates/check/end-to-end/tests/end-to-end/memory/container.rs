@@ -111,6 +111,8 @@ async fn run_clients(
     }
     let light_client = LightClient::connect(endpoint).await.context("light client")?;
 
+    // These faults only make writes pile up in the member, to test its memory budget. A volume could
+    // not slow down a single file, and its unwritable pages would count against the cgroup's limit.
     let disk_fault = match workload.disk {
         DiskBehavior::Healthy => None,
         DiskBehavior::Stalled => Some(SyscallFault::stall_syncs(pid)),

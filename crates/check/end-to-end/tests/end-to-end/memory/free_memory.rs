@@ -3,7 +3,9 @@
 use std::fs;
 
 use mainstay_client::Client;
-use mainstay_end_to_end::{EtcdKind, LaunchSpec, TestDirectory, unshare_command};
+use mainstay_end_to_end::{
+    EtcdKind, LaunchSpec, TestDirectory, create_data_dir_on_volume, unshare_command,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::ca::replace_file;
 use mainstay_testing::{EtcdProcess, TIMEOUT, http, until};
@@ -12,7 +14,6 @@ use tokio::task::JoinSet;
 use super::support::{
     anonymous_mib, connect, get_request, preload_for_16_shards, put_request, raise_descriptor_limit,
 };
-use crate::fault::SyscallFault;
 
 const LIMIT_FLAG: &str = "--limits=memory-bytes=256MiB";
 
@@ -55,13 +56,15 @@ async fn idle_connections_do_not_lock_out_new_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs strace"]
+#[ignore = "needs root"]
 async fn puts_during_disk_stall_wait_and_succeed() {
     const PUT_COUNT: usize = 3_000;
     let directory = TestDirectory::new("stalled-puts");
-    let member = member_spec(&directory).flag(LIMIT_FLAG).run();
+    let spec = member_spec(&directory).flag(LIMIT_FLAG);
+    let volume = create_data_dir_on_volume(&spec.data_dir);
+    let member = spec.run();
     let client = connect(&member.endpoint()).await;
-    let stall = SyscallFault::stall_syncs(member.pid());
+    let hang = volume.hang_until_dropped();
 
     let mut puts = JoinSet::new();
     for n in 0..PUT_COUNT {
@@ -77,7 +80,7 @@ async fn puts_during_disk_stall_wait_and_succeed() {
         })
     });
 
-    drop(stall);
+    drop(hang);
     for result in puts.join_all().await {
         result.expect("the put succeeds");
     }
