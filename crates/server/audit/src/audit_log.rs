@@ -33,7 +33,7 @@ pub struct AuditLogSettings {
 pub struct AuditCounts {
     /// Lines that were written to the file.
     pub written: u64,
-    /// Lines dropped because a write failed, or the caller disconnected while no slot was free.
+    /// Lines dropped because a write failed, or no slot was free for a call that could not wait.
     pub lost: u64,
 }
 
@@ -106,6 +106,16 @@ impl AuditLog {
     /// Returns whether the policy may record calls to this method.
     pub fn may_record(&self, call: &str) -> bool {
         self.policy.may_record(call)
+    }
+
+    /// Returns whether the policy may record calls to this method that succeed.
+    pub fn may_record_success(&self, call: &str) -> bool {
+        self.policy.may_record_success(call)
+    }
+
+    /// Returns whether the policy selects this finished call, which then needs a slot.
+    pub fn should_record(&self, record: &AuditRecord) -> bool {
+        self.policy.detail_for(record) != AuditDetail::None
     }
 
     /// Waits for a free slot. If the writer thread has died, counts the record as lost and

@@ -142,14 +142,25 @@ impl AuditPolicy {
 
     /// Returns whether calls to this method may be recorded, for any caller or result.
     pub fn may_record(&self, call: &str) -> bool {
-        for rule in self.rules.iter().filter(|rule| rule.matches_call(call)) {
+        self.may_record_success(call) || self.may_record_outcome(call, OutcomeFilter::Failed)
+    }
+
+    /// Returns whether successful calls to this method may be recorded, for any caller.
+    pub(crate) fn may_record_success(&self, call: &str) -> bool {
+        self.may_record_outcome(call, OutcomeFilter::Done)
+    }
+
+    fn may_record_outcome(&self, call: &str, outcome: OutcomeFilter) -> bool {
+        let may_match = |rule: &&AuditRule| {
+            let has_outcome = rule.outcomes == OutcomeFilter::All || rule.outcomes == outcome;
+            has_outcome && rule.matches_call(call)
+        };
+        for rule in self.rules.iter().filter(may_match) {
             if rule.detail > AuditDetail::None {
                 return true;
             }
 
-            let is_unconditional = rule.users.is_none()
-                && rule.prefixes.is_empty()
-                && rule.outcomes == OutcomeFilter::All;
+            let is_unconditional = rule.users.is_none() && rule.prefixes.is_empty();
             if is_unconditional {
                 return false;
             }

@@ -220,6 +220,8 @@ fn default_audit_policy_skips_only_successful_reads() {
     let policy = AuditPolicy::default();
     let success = AuditRecord { code: "OK", ..AuditRecord::default() };
     assert!(policy.may_record(range_call), "failed reads are recorded");
+    assert!(!policy.may_record_success(range_call));
+    assert!(policy.may_record_success(CALLS[0]));
     assert_eq!(
         policy.detail_for(&AuditRecord { call: range_call, ..success.clone() }),
         AuditDetail::None

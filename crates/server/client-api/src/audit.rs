@@ -17,7 +17,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mainstay_audit::{AuditLog, AuditRecord, AuditSlot, CallProtocol, RequestSummary};
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, Status};
+use mainstay_grpc::{Code, Status, failover};
 use mainstay_logging::now_micros;
 
 use crate::api::{RequestMessages, RpcCall};
@@ -34,6 +34,8 @@ pub(crate) struct PendingAuditRecord {
     request: Rc<RefCell<Option<Bytes>>>,
     /// `None` once the record has been written or discarded.
     record: Option<AuditRecord>,
+    /// Whether `record` has the call's result.
+    is_complete: bool,
     start_time: Instant,
 }
 
@@ -56,7 +58,14 @@ impl PendingAuditRecord {
             audit_log: audit_log.clone(),
             rpc: call.method.rpc,
             record: Some(record),
+            is_complete: false,
         })
+    }
+
+    /// Returns whether the call needs [`PendingAuditRecord::wait_for_capacity`] before it executes.
+    /// A call that is recorded only if it fails does not.
+    pub(crate) fn must_wait_for_capacity(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| self.audit_log.may_record_success(record.call))
     }
 
     /// Waits until the audit log can accept a record, so that a call does not execute at a time
@@ -74,13 +83,26 @@ impl PendingAuditRecord {
         }
     }
 
-    /// Writes the record, given the encoded `response`. Waits for capacity in the audit log, so
-    /// that the client never receives a response before its call is recorded.
+    /// Writes the record if the policy selects it, given the encoded `response`. That waits for
+    /// capacity in the audit log, so that the client never receives a response before its call is
+    /// recorded.
+    ///
+    /// A call that was turned away loses its record instead. It was not executed, and its client
+    /// needs the response to try another member.
     pub(crate) async fn finish(mut self, result: Result<(), &Status>, response: &[u8]) {
-        // If the client cancels the call during this wait, `Drop` still records it.
-        let slot = self.audit_log.reserve().await;
         let revision = if result.is_ok() { parse_header_revision(response) } else { None };
-        self.write(slot, result, revision);
+        self.complete_record(result, revision);
+        if self.record.is_none() {
+            return;
+        }
+
+        let slot = if result.is_err_and(|status| *status == failover::turned_away_status()) {
+            self.audit_log.try_reserve()
+        } else {
+            // If the client cancels the call during this wait, `Drop` still records it.
+            self.audit_log.reserve().await
+        };
+        self.write(slot);
     }
 
     /// Drops the record, because each message of the stream is recorded instead.
@@ -88,33 +110,42 @@ impl PendingAuditRecord {
         self.record = None;
     }
 
-    fn write(
-        &mut self,
-        slot: Option<AuditSlot>,
-        result: Result<(), &Status>,
-        revision: Option<i64>,
-    ) {
-        let Some((slot, mut record)) = slot.zip(self.record.take()) else { return };
+    /// Adds the result to the record, and then drops the record unless the policy selects it.
+    fn complete_record(&mut self, result: Result<(), &Status>, revision: Option<i64>) {
+        let Some(record) = &mut self.record else { return };
 
-        set_result(&mut record, result);
+        set_result(record, result);
         record.revision = revision;
         record.duration_micros =
             u64::try_from(self.start_time.elapsed().as_micros()).unwrap_or(u64::MAX);
         let request = self.request.borrow_mut().take();
         record.request = request.map(|request| summarize(self.rpc, request));
+        self.is_complete = true;
 
-        self.audit_log.record(slot, record);
+        if !self.audit_log.should_record(record) {
+            self.record = None;
+        }
+    }
+
+    fn write(&mut self, slot: Option<AuditSlot>) {
+        if let Some((slot, record)) = slot.zip(self.record.take()) {
+            self.audit_log.record(slot, record);
+        }
     }
 }
 
 impl Drop for PendingAuditRecord {
     fn drop(&mut self) {
-        if self.record.is_some() {
+        if self.record.is_some() && !self.is_complete {
             let status = Status::new(Code::Canceled, "the caller went away");
+            self.complete_record(Err(&status), None);
+        }
+
+        if self.record.is_some() {
             // `drop` cannot wait for capacity, so the record is lost if the audit log's queue is
             // full.
             let slot = self.audit_log.try_reserve();
-            self.write(slot, Err(&status), None);
+            self.write(slot);
         }
     }
 }
@@ -131,14 +162,17 @@ pub(crate) fn record_message(
     if !audit_log.may_record(record.call) {
         return;
     }
-    let Some(slot) = audit_log.try_reserve() else { return };
 
     if let Some(caller) = caller {
         set_user(&mut record, caller);
     }
     record.request = Some(build_summary());
     set_result(&mut record, result);
-    audit_log.record(slot, record);
+    if audit_log.should_record(&record)
+        && let Some(slot) = audit_log.try_reserve()
+    {
+        audit_log.record(slot, record);
+    }
 }
 
 fn new_record(call: &RpcCall) -> AuditRecord {

@@ -38,7 +38,7 @@ use http::HeaderValue;
 use mainstay_audit::AuditLog;
 use mainstay_connections::ShutdownSignal;
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, Status, errors};
+use mainstay_grpc::{Code, Status, errors, failover};
 use mainstay_insight::InsightCollector;
 use mainstay_limits::memory::MemoryAccount;
 use mainstay_limits::{ClientLimits, Limit};
@@ -406,6 +406,24 @@ impl Services {
         Ok(())
     }
 
+    /// Waits until the audit log has capacity for a unary call. Meanwhile, an unavailable member
+    /// turns the call away as usual, because the audit log may be on the disk that hangs.
+    async fn wait_for_audit_log(
+        &self,
+        call: &RpcCall,
+        record: &PendingAuditRecord,
+    ) -> Result<(), Status> {
+        let run_out_of_patience = async {
+            tokio::time::sleep(call.patience(self.member().request_timeout())?).await;
+            self.member().unavailability().wait_for(Option::is_some).await.ok().map(drop)
+        };
+        tokio::select! {
+            biased;
+            () = record.wait_for_capacity() => Ok(()),
+            Some(()) = run_out_of_patience => Err(failover::turned_away_status()),
+        }
+    }
+
     /// Waits until there has been no leader for [`LEADERLESS_TIMEOUTS_MAX`] election timeouts.
     async fn wait_for_leader_loss(&self) {
         let time_max = self.member().election_timeout() * LEADERLESS_TIMEOUTS_MAX;
@@ -460,14 +478,19 @@ impl Service for Services {
     ) -> Result<(), Status> {
         let mut pending_record =
             PendingAuditRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
-        if let Some(pending_record) = &pending_record
-            && !call.skips_audit_wait
-        {
-            pending_record.wait_for_capacity().await;
-        }
+        let audit_result = match &pending_record {
+            // Boxed, so that this future does not enlarge that of every call without an audit log.
+            Some(record) if record.must_wait_for_capacity() && !call.skips_audit_wait => {
+                Box::pin(self.wait_for_audit_log(call, record)).await
+            }
+            _ => Ok(()),
+        };
 
         let response_offset = out.len();
-        let caller = self.check_call(call, true, &mut pending_record).await;
+        let caller = match audit_result {
+            Ok(()) => self.check_call(call, true, &mut pending_record).await,
+            Err(status) => Err(status),
+        };
         let result = match caller {
             Ok(caller) => self.dispatch_unary(&caller, call, request, out).await,
             Err(status) => Err(status),
@@ -488,6 +511,7 @@ impl Service for Services {
         let mut pending_record = PendingAuditRecord::new(self.0.audit_log.as_ref(), &call, None);
         // Keep-alives do not wait for the audit log, because a lease could expire meanwhile.
         if let Some(pending_record) = &pending_record
+            && pending_record.must_wait_for_capacity()
             && call.method.rpc != Rpc::LeaseKeepAlive
         {
             pending_record.wait_for_capacity().await;

@@ -1,5 +1,6 @@
 //! Tests for the content of the audit log, and for the values that must never be in it.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +12,9 @@ use mainstay_proto::prost::Message as _;
 use mainstay_proto::v3electionpb::CampaignRequest;
 use mainstay_proto::{RPCS, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
-use mainstay_types::limits::AUDIT_RECORDS_WAITING_MAX;
+use mainstay_types::limits::{
+    AUDIT_QUEUE_BYTES_MAX, AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_WAITING_MAX,
+};
 use serde_json::{Value, json};
 
 use super::matrix::expected_access_and_request;
@@ -35,12 +38,16 @@ struct AuditFixture {
 impl AuditFixture {
     /// Starts a member that records all calls.
     fn start(name: &str) -> AuditFixture {
+        let calls: Vec<&str> = RPCS.iter().map(|path| &path[1..]).collect();
+        let policy = AuditPolicy::parse("rules: []", &calls).expect("a policy");
+        AuditFixture::start_with_policy(name, policy)
+    }
+
+    fn start_with_policy(name: &str, policy: AuditPolicy) -> AuditFixture {
         let dir = create_temp_dir(&format!("{name}-log"));
         std::fs::create_dir_all(&dir).expect("a directory");
         let path = dir.join("audit.log");
 
-        let calls: Vec<&str> = RPCS.iter().map(|path| &path[1..]).collect();
-        let policy = AuditPolicy::parse("rules: []", &calls).expect("a policy");
         let settings = AuditLogSettings { path: path.clone(), rotation: None, policy };
         let audit_log = AuditLog::start(settings).expect("started");
 
@@ -280,6 +287,42 @@ fn waiting_calls_do_not_use_up_audit_log_capacity() {
             record.finish(Ok(()), &[]).await;
         }
         assert_eq!(fixture.read_records().await.len(), record_count);
+    });
+}
+
+#[test]
+fn full_audit_log_delays_only_calls_that_are_recorded() {
+    let fixture = AuditFixture::start_with_policy("audit-reads", AuditPolicy::default());
+    run(async {
+        let client = GrpcClient::connect(&fixture.member.address()).await;
+        let revision = fixture.member.local.revision();
+        let range = |revision| pb::RangeRequest { key: "k".into(), revision, ..Default::default() };
+        let mut slots = Vec::new();
+        for _ in 0..AUDIT_QUEUE_BYTES_MAX / AUDIT_RECORD_BYTES_MAX {
+            slots.push(fixture.audit_log.try_reserve().expect("a free slot"));
+        }
+
+        let is_full = Cell::new(true);
+        let put = async {
+            client.call("/etcdserverpb.KV/Put", &put_request("k", "v")).await;
+            assert!(!is_full.get(), "the put has not waited");
+        };
+        let failing_read = async {
+            client.call("/etcdserverpb.KV/Range", &range(9_000)).await;
+            assert!(!is_full.get(), "the failed read has not waited");
+        };
+        let successful_reads = async {
+            for _ in 0..10 {
+                assert_eq!(client.call("/etcdserverpb.KV/Range", &range(0)).await.text, "");
+            }
+            assert_eq!(fixture.member.local.revision(), revision);
+            is_full.set(false);
+            drop(slots);
+        };
+        let calls = async { tokio::join!(put, failing_read, successful_reads) };
+        tokio::time::timeout(TIMEOUT, calls).await.expect("successful reads are not blocked");
+
+        assert_eq!(fixture.read_records().await.len(), 2);
     });
 }
 
