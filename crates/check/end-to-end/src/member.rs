@@ -159,6 +159,22 @@ impl StandaloneMember {
         fs::read_to_string(self.spec.log_path()).unwrap_or_default()
     }
 
+    /// Waits until this run of the member has logged a line that contains `text`. A line reaches
+    /// the log a little after the action that it describes.
+    ///
+    /// # Panics
+    /// Panics with the log if the member exits or the wait times out.
+    #[track_caller]
+    pub fn wait_for_log(&self, text: &str) {
+        self.process.wait_for_log(text);
+    }
+
+    /// Like [`StandaloneMember::log`], but first waits for all lines of the startup.
+    pub fn startup_log(&self) -> String {
+        self.wait_for_log("ready to serve client requests");
+        self.log()
+    }
+
     /// Returns the body of an HTTP GET on the client port.
     ///
     /// # Errors

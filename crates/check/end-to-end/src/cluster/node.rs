@@ -186,6 +186,16 @@ impl ClusterNode {
         self.process.as_ref().map(EtcdProcess::log).unwrap_or_default()
     }
 
+    /// Waits for the first line of [`ClusterNode::log`] that contains `text`, and returns it. A line
+    /// reaches the log a little after the action that it describes.
+    ///
+    /// # Panics
+    /// Panics with the log if the member is not running or the wait times out.
+    #[track_caller]
+    pub fn wait_for_log(&self, text: &str) -> String {
+        self.process.as_ref().expect("the member was started").wait_for_log(text)
+    }
+
     /// Returns the last lines of [`ClusterNode::log`], for error messages.
     pub fn log_tail(&self) -> String {
         self.process.as_ref().map(EtcdProcess::log_tail).unwrap_or_default()

@@ -181,9 +181,8 @@ fn single_member_waits_for_wal_space_without_losing_data() {
     );
 
     assert_eq!(scrape_metric(&member, "mainstay_disk_reserve_bytes"), 0.0, "reserve not released");
-    let log = member.log();
     for message in ["released the reserve", WAL_FULL_MESSAGE, "free-bytes", ".wal"] {
-        assert!(log.contains(message), "{message:?} must be in\n{log}");
+        member.wait_for_log(message);
     }
     member.verify_load(&load, "while the WAL is full");
 

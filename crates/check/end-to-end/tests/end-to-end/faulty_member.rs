@@ -117,8 +117,8 @@ fn isolated_member_turns_away_go_client_but_serves_local_requests() {
     cluster.wait_healthy(FAULTY);
     put(&cluster, FAULTY, "later");
     assert_eq!(run_etcdctl(&endpoint, &["get", "refused"]), "");
-    let log = cluster.nodes[FAULTY].log();
-    assert!(log.contains(r#""reason":"no_leader""#) && log.contains("available again"), "{log}");
+    cluster.nodes[FAULTY].wait_for_log(r#""reason":"no_leader""#);
+    cluster.nodes[FAULTY].wait_for_log("available again");
 }
 
 #[test]

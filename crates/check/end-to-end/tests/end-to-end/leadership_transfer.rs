@@ -25,10 +25,9 @@ fn check_frozen_follower_is_passed_over(
 
     retire(&mut cluster, leader);
 
-    let log = cluster.nodes[leader].log();
     let expected_field =
         format!(r#""transferee-member-id":"{:x}""#, cluster.nodes[healthy_follower].id);
-    assert!(log.contains(&expected_field), "{expected_field} is missing:\n{log}");
+    cluster.nodes[leader].wait_for_log(&expected_field);
 }
 
 #[test]
@@ -71,6 +70,7 @@ fn removing_leader_never_elects_member_with_long_election_timeout() {
         assert!(cluster.wait_for_exit(leader).success());
 
         assert_ne!(cluster.wait_for_leader(), slow_member);
+        cluster.nodes[via_member].wait_for_log("removed member");
         let log = cluster.nodes[via_member].log();
         assert_eq!(log.contains("leadership transfer starting"), !is_asked, "{log}");
     }
@@ -86,6 +86,7 @@ fn removing_dead_leader_does_not_depose_its_successor() {
     cluster.nodes[leader].pause();
     cluster.remove_member(slow_member, leader).expect("the removal succeeds");
 
+    cluster.nodes[slow_member].wait_for_log("removed member");
     let log = cluster.nodes[slow_member].log();
     assert!(!log.contains("leadership transfer starting"), "{log}");
 }

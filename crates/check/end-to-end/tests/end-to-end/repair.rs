@@ -143,7 +143,7 @@ fn check_db_repair(
     cluster.wait_for_writes(load, 150);
 
     cluster.restart(member);
-    let log = cluster.nodes[member].log();
+    let log = startup_log(cluster, member);
     assert!(
         log.contains(DB_REPLACED_MESSAGE),
         "{description}:\n{}",
@@ -172,7 +172,7 @@ fn check_wal_repair(
     cluster.wait_for_writes(load, 60);
 
     cluster.restart(member);
-    let log = cluster.nodes[member].log();
+    let log = startup_log(cluster, member);
     assert!(
         log.contains(WAL_REPLACED_MESSAGE),
         "{description}:\n{}",
@@ -186,7 +186,7 @@ fn check_wal_repair(
     cluster.stop(member);
     cluster.restart(member);
     assert!(
-        !cluster.nodes[member].log().contains(WAL_REPLACED_MESSAGE),
+        !startup_log(cluster, member).contains(WAL_REPLACED_MESSAGE),
         "{description}: the WAL was replaced again"
     );
     load.forbid_failures(member);
@@ -340,7 +340,7 @@ fn member_recovers_from_damaged_wal_tail_and_votes_again() {
         cluster.wait_for_writes(&load, 60);
 
         cluster.restart(member);
-        let log = cluster.nodes[member].log();
+        let log = startup_log(&cluster, member);
         let expected_message = "the damaged log was restarted; the leader sends the lost entries";
         assert!(
             log.contains(expected_message),
@@ -350,11 +350,7 @@ fn member_recovers_from_damaged_wal_tail_and_votes_again() {
         load.forbid_failures(member);
         cluster.wait_for_writes_via(&load, member, 30);
 
-        let log = cluster.nodes[member].log();
-        let first_election = log
-            .lines()
-            .find(|line| line.contains(" elected leader "))
-            .expect("an election is logged");
+        let first_election = cluster.nodes[member].wait_for_log(" elected leader ");
         let self_elected_message = format!(" elected leader {:x} ", cluster.nodes[member].id);
         assert!(
             !first_election.contains(&self_elected_message),
@@ -377,6 +373,12 @@ fn member_recovers_from_damaged_wal_tail_and_votes_again() {
 
     let report = cluster.verify_load(&load).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{report:#?}");
+}
+
+/// Returns the log of a running member, once that has all lines of the startup.
+fn startup_log(cluster: &ProcessCluster, member: usize) -> String {
+    cluster.nodes[member].wait_for_log("ready to serve client requests");
+    cluster.nodes[member].log()
 }
 
 /// Starts a member whose startup must fail, and returns the log line with the reason.
@@ -461,7 +463,7 @@ fn database_is_repaired_from_last_running_peer_without_quorum() {
 
     delete_db(cluster.nodes[followers[0]].data_dir());
     cluster.restart(followers[0]);
-    assert!(cluster.nodes[followers[0]].log().contains(DB_REPLACED_MESSAGE));
+    cluster.nodes[followers[0]].wait_for_log(DB_REPLACED_MESSAGE);
 
     cluster.restart(followers[1]);
     for member in 0..3 {

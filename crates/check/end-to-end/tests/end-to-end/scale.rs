@@ -707,7 +707,7 @@ async fn check_restart_from_index_checkpoint(spec: &LaunchSpec) -> i64 {
     member.kill();
 
     let member = mainstay_spec.run();
-    assert!(member.log().contains("loaded the key index checkpoint"), "{}", member.log());
+    member.wait_for_log("loaded the key index checkpoint");
     assert!(read_keys_and_leased_count(&member, lease).await == expected_state);
     member.stop();
     lease
@@ -732,7 +732,7 @@ async fn startup_ignores_index_checkpoint_after_upstream_modified_database() {
     let expected_state = read_keys_and_leased_count(&member, lease).await;
     member.stop();
     let member = spec.run();
-    assert!(member.log().contains("ignoring the key index checkpoint"), "{}", member.log());
+    member.wait_for_log("ignoring the key index checkpoint");
     assert!(read_keys_and_leased_count(&member, lease).await == expected_state);
 }
 

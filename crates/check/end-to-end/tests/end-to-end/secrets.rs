@@ -355,6 +355,7 @@ fn leak_search_finds_token_in_upstream_log() {
 
     let mut outputs = CapturedOutputs::default();
     post(&member, "/v3/kv/put", "Authorization: canary.token\r\n", r#"{"key":"YQ=="}"#);
+    member.wait_for_log("canary.token");
     outputs.add("the log", member.log());
     member.stop();
     assert_eq!(outputs.find("canary.token"), ["the log"]);

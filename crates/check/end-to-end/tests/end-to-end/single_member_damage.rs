@@ -198,7 +198,7 @@ fn check_recovery_outcome(spec: &LaunchSpec, expected: RecoveryOutcome) -> usize
     } else {
         assert_eq!(key_count, KEY_COUNT);
     }
-    let has_warned = member.log().contains("acknowledged writes may be lost");
+    let has_warned = member.startup_log().contains("acknowledged writes may be lost");
     assert_eq!(has_warned, expected == RecoveryOutcome::StartsWithWarning, "{}", member.log());
 
     put_key(&member, 50);

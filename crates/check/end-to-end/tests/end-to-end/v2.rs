@@ -88,5 +88,5 @@ fn startup_warns_about_v2_keys_in_upstream_snapshot() {
 
     spec.clone().flag("--snapshot-count=1").run().stop();
     let mainstay = spec.with_kind(EtcdKind::Mainstay).run();
-    assert!(mainstay.log().contains("holds keys of etcd's v2 API"), "{}", mainstay.log());
+    mainstay.wait_for_log("holds keys of etcd's v2 API");
 }

@@ -96,7 +96,7 @@ fn restore_at_startup_drops_nospace_with_warning_and_rejects_corrupt() {
     fixture.wait_until_archived(1);
     stop_with_alarm(first_member, "NOSPACE");
     let second_member = fixture.member_spec("second").flag(RESTORE_IF_EMPTY).run();
-    assert!(second_member.log().contains("NOSPACE alarm is dropped"));
+    second_member.wait_for_log("NOSPACE alarm is dropped");
     run_etcdctl(&second_member.endpoint(), "put key value");
 
     stop_with_alarm(second_member, "CORRUPT");

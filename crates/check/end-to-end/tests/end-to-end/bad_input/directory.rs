@@ -41,7 +41,7 @@ fn startup_fails_if_wal_directory_is_missing() {
 fn startup_rebuilds_missing_db_from_complete_wal() {
     let fixture = StoppedMember::new("no-db");
     fs::remove_file(fixture.path("snap/db")).expect("the path exists");
-    let log = fixture.start_and_verify_keys().log();
+    let log = fixture.start_and_verify_keys().startup_log();
     assert!(log.contains("snap/db) of the backend is missing"), "{log}");
 }
 
@@ -74,7 +74,7 @@ fn assert_recovers_from_wal_bit_flip(name: &str, choose_offset: impl Fn(&[u8]) -
     flip_bit(&segment, choose_offset(&fs::read(&segment).expect("a segment")) as u64);
 
     let member = fixture.start_and_verify_keys();
-    let log = member.log();
+    let log = member.startup_log();
     for expected in
         ["is damaged at offset", &segment_name, "bit 2 is flipped", "the log was restarted"]
     {
@@ -98,7 +98,7 @@ fn startup_reports_garbage_wal_segment_and_ignores_unrelated_files() {
     fs::write(&garbage_segment, [0x5a; 4096]).expect("a writable directory");
 
     // Upstream also treats an invalid length in the newest segment as the end of the log.
-    let log = fixture.start_and_verify_keys().log();
+    let log = fixture.start_and_verify_keys().startup_log();
     assert!(log.contains("0000000000000001-0000000000000100.wal is damaged at offset 0"), "{log}");
     assert!(log.contains("acknowledged writes may be lost"), "{log}");
     assert!(garbage_segment.with_extension("wal.lost").exists());
@@ -143,7 +143,7 @@ fn startup_falls_back_to_older_snap_file_if_newest_is_damaged() {
         damage_file(&snap_path);
 
         let member = fixture.start_and_verify_keys();
-        let log = member.log();
+        let log = member.startup_log();
         assert!(log.contains("renamed a damaged snapshot file"), "{log}");
         assert!(
             Path::new(&format!("{}.broken", snap_path.display())).exists(),

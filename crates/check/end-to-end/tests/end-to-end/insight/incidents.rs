@@ -211,7 +211,7 @@ fn slow_request_is_attributed_to_disk_when_volume_is_slow() {
     node.volume().set_latency(Duration::from_millis(400));
 
     wait_for_diagnosis(&fixture, "the disk of m1", || fixture.put("/slow", ""));
-    assert_contains(&node.log(), r#""request content":"key:\"/slow\""#);
+    node.wait_for_log(r#""request content":"key:\"/slow\""#);
 }
 
 /// Incident 6: requests are slow because of the network.

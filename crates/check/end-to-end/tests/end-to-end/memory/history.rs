@@ -18,7 +18,7 @@ async fn startup_names_required_memory_before_index_exceeds_limit() {
         let long_key = format!("{n:04}").repeat(100_000);
         client.kv().put(put_request(long_key, 1, false)).await.expect("the put succeeds");
     }
-    assert!(!member.log().contains("estimated-need-mib"));
+    assert!(!member.startup_log().contains("estimated-need-mib"));
     drop(client);
     member.stop();
 

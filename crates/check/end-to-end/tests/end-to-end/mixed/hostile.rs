@@ -148,6 +148,7 @@ fn check_invalid_messages_are_rejected(cluster: &ProcessCluster, sender: PeerIde
     assert!(response.starts_with("HTTP/1.1 412"), "{response}");
     assert!(response.contains("incompatible version"), "{response}");
 
+    cluster.nodes[0].wait_for_log("failed version compatibility check");
     let log = cluster.nodes[0].log();
     let is_logged_with_sender = |text: &str| {
         let quoted_id = format!("\"{upstream_id:x}\"");
@@ -338,15 +339,13 @@ fn malformed_peer_responses_are_logged_and_do_not_disrupt_member() {
         "{rss_before_kb} KB before and {rss_after_kb} KB after"
     );
 
-    let log = cluster.nodes[0].log();
     let hostile_id = format!("{:x}", cluster.nodes[1].id);
-    let warnings: Vec<&str> = log
-        .lines()
-        .filter(|line| line.contains("\"warn\"") && line.contains(&hostile_id))
-        .collect();
-    assert!(!warnings.is_empty(), "no warning names the hostile peer");
-    eprintln!("{}", warnings[warnings.len() - 1]);
-    assert!(!log.contains("panicked"), "{}", cluster.nodes[0].log_tail());
+    let names_hostile_peer = |line: &&str| line.contains("\"warn\"") && line.contains(&hostile_id);
+    let warning = cluster.eventually("a warning names the hostile peer", |cluster| {
+        cluster.nodes[0].log().lines().rfind(names_hostile_peer).map(str::to_owned)
+    });
+    eprintln!("{warning}");
+    assert!(!cluster.nodes[0].log().contains("panicked"), "{}", cluster.nodes[0].log_tail());
 
     let report = cluster.verify_load(&load).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{report:#?}");

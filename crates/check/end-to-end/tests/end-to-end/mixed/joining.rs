@@ -46,12 +46,7 @@ fn check_other_implementation_joins(name: &'static str, kind: EtcdKind, version:
     cluster.join(new_member, &[0, 1, 2]);
     cluster.promote(0, new_member);
     cluster.wait_healthy(new_member);
-    let has_applied_snapshot = cluster.nodes[new_member].log().contains("applied snapshot");
-    assert!(
-        has_applied_snapshot,
-        "the new member received no snapshot:\n{}",
-        cluster.nodes[new_member].log_tail()
-    );
+    cluster.nodes[new_member].wait_for_log("applied snapshot");
     load.add_member(new_member, &cluster.nodes[new_member].endpoint());
     cluster.wait_for_writes_via(&load, new_member, 50);
 
