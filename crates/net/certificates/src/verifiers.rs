@@ -59,8 +59,8 @@ impl ServerVerifier {
         Arc::new(ServerVerifier(authorities.into()))
     }
 
-    /// Trusts the system's CAs. As in Go, they are loaded during the first handshake, because most
-    /// members never need them.
+    /// Trusts the system's CAs. As in Go, they are loaded during the first handshake, which blocks
+    /// its thread for that time.
     pub fn with_system_cas() -> Arc<ServerVerifier> {
         Arc::new(ServerVerifier(OnceLock::new()))
     }

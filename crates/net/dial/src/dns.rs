@@ -20,8 +20,11 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use crate::hosts::HostsFile;
+use crate::lookup::{read_system_file, read_system_file_blocking};
 use conf::ResolvConf;
 use message::{DnsReply, MalformedMessage};
+
+const RESOLV_CONF_PATH: &str = "/etc/resolv.conf";
 
 /// Location and priority of a service, from its SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,9 +82,13 @@ struct QueryFailure {
 
 impl DnsClient {
     /// Reads `/etc/resolv.conf`. If the file is missing, the name server on localhost is used.
-    pub fn from_system() -> DnsClient {
-        let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        DnsClient { conf: ResolvConf::parse(&text) }
+    pub async fn from_system() -> DnsClient {
+        DnsClient { conf: ResolvConf::parse(&read_system_file(RESOLV_CONF_PATH).await) }
+    }
+
+    /// Like [`DnsClient::from_system`], but blocks the thread.
+    pub fn from_system_blocking() -> DnsClient {
+        DnsClient { conf: ResolvConf::parse(&read_system_file_blocking(RESOLV_CONF_PATH)) }
     }
 
     #[cfg(test)]
@@ -127,7 +134,7 @@ impl DnsClient {
     /// # Errors
     /// Fails if the address has no name or no server replies.
     pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, DnsLookupError> {
-        let mut names = HostsFile::from_system().names(address);
+        let mut names = HostsFile::read().await.names(address);
         if names.is_empty() {
             let full_name = reverse_lookup_name(address);
             let reply = self.query_servers(&full_name, Rtype::PTR).await;

@@ -2,14 +2,22 @@
 
 use std::net::IpAddr;
 
+use crate::lookup::{read_system_file, read_system_file_blocking};
+
+const HOSTS_PATH: &str = "/etc/hosts";
+
 /// The contents of `/etc/hosts`.
 pub(crate) struct HostsFile(String);
 
 impl HostsFile {
     /// Reads `/etc/hosts`, treating a missing file as empty.
-    pub(crate) fn from_system() -> HostsFile {
-        let bytes = std::fs::read("/etc/hosts").unwrap_or_default();
-        HostsFile(String::from_utf8_lossy(&bytes).into_owned())
+    pub(crate) async fn read() -> HostsFile {
+        HostsFile(read_system_file(HOSTS_PATH).await)
+    }
+
+    /// Like [`HostsFile::read`], but blocks the thread.
+    pub(crate) fn read_blocking() -> HostsFile {
+        HostsFile(read_system_file_blocking(HOSTS_PATH))
     }
 
     /// Returns the names and aliases of an address.

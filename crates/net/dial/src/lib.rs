@@ -10,6 +10,7 @@
 mod dialer;
 pub mod dns;
 mod hosts;
+mod lookup;
 mod proxy;
 mod resolve;
 

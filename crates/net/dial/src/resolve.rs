@@ -1,23 +1,15 @@
 //! Finds the addresses of a host with the system's resolver.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 
 use mainstay_types::url::split_host_port;
-use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::hosts::HostsFile;
+use crate::lookup::SharedLookups;
 
-/// Result of a lookup; `None` while it runs.
-type LookupState = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
-
-/// Lookups in progress, by host. A lookup cannot be cancelled, and takes many seconds while no name
-/// server responds. If lookups were not shared, each connection attempt would tie up a thread.
-static PENDING_LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<LookupState>>> =
-    Mutex::new(BTreeMap::new());
+static HOST_LOOKUPS: SharedLookups<Result<Vec<SocketAddr>, Arc<io::Error>>> = SharedLookups::new();
 
 /// Splits `host:port` or `[host]:port`.
 ///
@@ -42,9 +34,8 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
 
-    let mut lookup = join_or_start_lookup(host)?;
-    let outcome = lookup.wait_for(Option::is_some).await.map_err(io::Error::other)?.clone();
-    let mut addresses = outcome.expect("the lookup has finished").map_err(io::Error::other)?;
+    let look_up = |host: &str| resolve_blocking(host, 0).map_err(Arc::new);
+    let mut addresses = HOST_LOOKUPS.run(host, look_up).await?.map_err(io::Error::other)?;
     for address in &mut addresses {
         address.set_port(port);
     }
@@ -72,7 +63,7 @@ pub fn resolve_blocking(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     // The C library stops at the first matching line of `/etc/hosts`, unless `/etc/host.conf` has
     // `multi on`, and container images rarely include that file. Add the remaining lines, except if
     // the addresses came from another source.
-    let hosts_file_addresses = HostsFile::from_system().addresses(host);
+    let hosts_file_addresses = HostsFile::read_blocking().addresses(host);
     if addresses.iter().all(|address| hosts_file_addresses.contains(&address.ip())) {
         for address in
             hosts_file_addresses.into_iter().map(|address| SocketAddr::new(address, port))
@@ -94,25 +85,6 @@ const NO_SUCH_HOST: &str = "no such host";
 
 fn parse_ip_literal(host: &str) -> Option<IpAddr> {
     if host.is_empty() { Some(Ipv4Addr::UNSPECIFIED.into()) } else { host.parse().ok() }
-}
-
-/// Subscribes to the pending lookup of `host`, or starts one. It runs on its own thread because
-/// tokio waits for its blocking pool when the runtime shuts down.
-fn join_or_start_lookup(host: &str) -> io::Result<watch::Receiver<LookupState>> {
-    let mut pending_lookups = PENDING_LOOKUPS.lock();
-    if let Some(lookup) = pending_lookups.get(host) {
-        return Ok(lookup.clone());
-    }
-
-    let (result_sender, lookup) = watch::channel(None);
-    let name = host.to_owned();
-    std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
-        let result = resolve_blocking(&name, 0).map_err(Arc::new);
-        PENDING_LOOKUPS.lock().remove(&name);
-        result_sender.send_replace(Some(result));
-    })?;
-    pending_lookups.insert(host.to_owned(), lookup.clone());
-    Ok(lookup)
 }
 
 /// Replaces the C library's message for an unknown host with Go's, which etcd users recognize.
@@ -142,20 +114,5 @@ mod tests {
             let (host, port) = parse_host_and_port(address).expect(address);
             assert_eq!(resolve(host, port).await.expect(address)[0].to_string(), expected);
         }
-    }
-
-    #[tokio::test]
-    async fn concurrent_resolves_share_pending_lookup() {
-        let (result_sender, lookup) = watch::channel(None);
-        PENDING_LOOKUPS.lock().insert("slow.invalid".to_owned(), lookup);
-        let finish_lookup =
-            async { result_sender.send_replace(Some(Ok(vec![([10, 0, 0, 1], 0).into()]))) };
-        let (first_result, second_result, _) =
-            tokio::join!(resolve("slow.invalid", 1), resolve("slow.invalid", 2), finish_lookup);
-        assert_eq!(first_result.expect("valid address"), [([10, 0, 0, 1], 1).into()]);
-        assert_eq!(second_result.expect("valid address"), [([10, 0, 0, 1], 2).into()]);
-
-        resolve("localhost", 1).await.expect("localhost resolves");
-        assert!(!PENDING_LOOKUPS.lock().contains_key("localhost"), "results are not cached");
     }
 }

@@ -213,7 +213,8 @@ pub(super) fn client_config(
     let verifier: Arc<dyn ServerCertVerifier> = if trust_any_server {
         Arc::new(AcceptAnyServer)
     } else {
-        let inner = ca_pool.map_or_else(ServerVerifier::with_system_cas, ServerVerifier::new);
+        // Read the system's CAs now, because handshakes run on a thread that must not use the disk.
+        let inner = ServerVerifier::new(ca_pool.unwrap_or_else(CaPool::from_system));
         Arc::new(AllowListServerVerifier { allowlist: settings.allowlist.clone(), crl, inner })
     };
 

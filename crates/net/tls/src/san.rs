@@ -94,8 +94,8 @@ async fn find_address_in_cert(cert: &Certificate, remote: IpAddr) -> AddressSear
 }
 
 async fn search_by_reverse_lookup(hosts: &[String], remote: IpAddr) -> AddressSearchResult {
-    let names =
-        DnsClient::from_system().lookup_names(remote).await.map_err(|error| error.to_string())?;
+    let dns = DnsClient::from_system().await;
+    let names = dns.lookup_names(remote).await.map_err(|error| error.to_string())?;
     let has_match = names.iter().any(|name| hosts.iter().any(|host| matches_dns_name(host, name)));
     if has_match { Ok(()) } else { Err(None) }
 }

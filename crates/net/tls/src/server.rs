@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use mainstay_certificates::{Certificate, with_handshake_reason};
 use mainstay_env_os::threads;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -32,6 +35,8 @@ pub struct ServerTls {
     config: ReloadableConfig<ServerConfig>,
     crl: Option<Arc<RevocationList>>,
     reload_permits: Arc<Semaphore>,
+    /// The last reload that a handshake has given up on.
+    overdue_reload: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl ServerTls {
@@ -46,6 +51,7 @@ impl ServerTls {
             config: ReloadableConfig::load(settings, Box::new(load::server_config))?,
             crl,
             reload_permits: Arc::new(Semaphore::new(QUEUED_RELOADS_MAX)),
+            overdue_reload: Mutex::default(),
         })
     }
 
@@ -69,21 +75,29 @@ impl ServerTls {
 
     /// Reloads changed files on the runtime's blocking pool and returns the configuration, so that,
     /// as in etcd, the first handshake after a change uses the new files. If reading a file blocks,
-    /// the previous configuration is returned.
+    /// the previous configuration is returned, and later handshakes do not wait for that file.
     pub async fn reload_config(self: &Arc<Self>) -> Arc<ServerConfig> {
-        let tls = Arc::clone(self);
-        let reload_task = async move {
-            let permit = Arc::clone(&tls.reload_permits).acquire_owned().await;
-            let reload = move || {
-                tls.reload_if_changed();
-                drop(permit);
-            };
-            threads::spawn_blocking(reload).await
-        };
-
-        // The task also fails if the runtime is shutting down, which aborts the handshake anyway.
-        let _ = tokio::time::timeout(RELOAD_TIMEOUT, reload_task).await;
+        let are_files_stalled =
+            self.overdue_reload.lock().as_ref().is_some_and(|reload| !reload.is_finished());
+        if !are_files_stalled {
+            self.reload_until(Instant::now() + RELOAD_TIMEOUT).await;
+        }
         self.config.current()
+    }
+
+    async fn reload_until(self: &Arc<Self>, deadline: Instant) {
+        let permit_request = Arc::clone(&self.reload_permits).acquire_owned();
+        let Ok(permit) = timeout_at(deadline, permit_request).await else { return };
+
+        let tls = Arc::clone(self);
+        let mut reload = threads::spawn_blocking(move || {
+            tls.reload_if_changed();
+            drop(permit);
+        });
+        // The task itself fails only if the runtime shuts down, which aborts the handshake anyway.
+        if timeout_at(deadline, &mut reload).await.is_err() {
+            *self.overdue_reload.lock() = Some(reload);
+        }
     }
 
     /// Reloads changed files and warns about certificates that expire soon. Reading a file may

@@ -34,7 +34,7 @@ pub(crate) struct SystemResolver {
 impl SystemResolver {
     /// Reads `/etc/resolv.conf`.
     pub(crate) fn from_resolv_conf() -> SystemResolver {
-        SystemResolver { dns: DnsClient::from_system() }
+        SystemResolver { dns: DnsClient::from_system_blocking() }
     }
 }
 

@@ -125,7 +125,7 @@ pub(crate) async fn discover_endpoints(
     args: &ClusterDiscoveryArgs,
     ca_file: &OsStr,
 ) -> anyhow::Result<Vec<(String, SrvRecord)>> {
-    let dns = DnsClient::from_system();
+    let dns = DnsClient::from_system().await;
     let domain = args.discovery_srv.as_str();
     let mut endpoints = dns.lookup_client_srv(domain, args.discovery_srv_name.as_str()).await?;
 

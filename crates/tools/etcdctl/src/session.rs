@@ -225,6 +225,7 @@ async fn resolve_endpoints(flags: &GlobalArgs) -> Result<Vec<String>, EtcdctlErr
     let mut endpoints = Vec::new();
     if !domain.is_empty() {
         let lookup_result = DnsClient::from_system()
+            .await
             .lookup_client_endpoints(domain, flags.discovery_srv_name.as_str())
             .await;
         endpoints = lookup_result.map_err(|error| EtcdctlError::general(error.to_string()))?;

@@ -6,9 +6,10 @@ mod revoked;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::ca::{LeafCert, TestCa, replace_file};
-use mainstay_tls::{CertificateAllowList, TlsError, TlsSettings, TlsVersion};
+use mainstay_tls::{CertificateAllowList, ServerTls, TlsError, TlsSettings, TlsVersion};
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
@@ -259,6 +260,35 @@ fn blocked_certificate_reload_does_not_block_handshakes() {
 
     std::fs::remove_dir_all(&dir).expect("removed");
     drop(writer);
+}
+
+#[test]
+fn handshakes_stop_waiting_for_blocked_reload_until_it_finishes() {
+    let dir = create_temp_dir("reload-overdue");
+    let authority = TestCa::new();
+    let settings = write_cert_files(&dir, &authority.issue_cert());
+    let tls = Arc::new(ServerTls::load(settings).expect("loaded"));
+
+    let cert = dir.join("cert.pem");
+    std::fs::remove_file(&cert).expect("removed");
+    let mkfifo = std::process::Command::new("mkfifo").arg(&cert).status();
+    assert!(mkfifo.expect("mkfifo runs").success());
+
+    run(async {
+        let open_pipe = tokio::task::spawn_blocking(move || std::fs::File::create(cert));
+        let old_config = tls.reload_config().await;
+        let writer = open_pipe.await.expect("no panic").expect("opened");
+        let config = tls.reload_config().now_or_never().expect("the second call does not wait");
+        assert!(Arc::ptr_eq(&config, &old_config));
+
+        write_cert_files(&dir, &authority.issue_cert());
+        drop(writer);
+        while Arc::ptr_eq(&tls.reload_config().await, &old_config) {
+            tokio::task::yield_now().await;
+        }
+    });
+
+    std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]

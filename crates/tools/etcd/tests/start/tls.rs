@@ -2,6 +2,7 @@
 //! reload changed files.
 
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SerialNumber, date_time_ymd};
+use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat, open};
 
 use super::http::{TestPki, TlsClient, get, get_status, request};
 use super::process::{Process, TestDir, etcd_command};
@@ -319,4 +320,25 @@ fn revoked_peer_is_disconnected_until_revocation_is_withdrawn() {
             get_status(&client_url, "/health") == 200
         });
     }
+}
+
+/// Reading them during a handshake would make the thread for all peers wait for the disk.
+#[test]
+fn system_cas_for_peers_are_read_at_startup() {
+    let directory = TestDir::new();
+    let pki = TestPki::new(&directory);
+    let bundle = directory.file_path("bundle");
+    mknodat(CWD, &bundle, FileType::Fifo, Mode::RWXU, 0).expect("the pipe is created");
+
+    let mut flags = mutual_tls_flags(&directory, &pki);
+    flags
+        .retain(|flag| !flag.starts_with("--peer-trusted-ca") && flag != "--peer-client-cert-auth");
+    let mut command = etcd_command();
+    command.args(flags).env("SSL_CERT_FILE", &bundle);
+    let member = Process::start(command);
+
+    // Opening a pipe for writing without blocking succeeds only while it has a reader.
+    let open_bundle = || open(&bundle, OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty()).ok();
+    drop(member.wait_for("the member opens the CA bundle", |_| open_bundle()));
+    member.wait_until_ready();
 }
