@@ -28,7 +28,8 @@ pub type TermReportFuture = std::pin::Pin<Box<dyn Future<Output = Result<TermRep
 
 /// The local member, as seen by the transport.
 ///
-/// Only [`LocalRaft::create_snapshot_file`] and the methods of [`IncomingSnapshot`] may block.
+/// Only [`LocalRaft::create_snapshot_file`], the methods of [`IncomingSnapshot`], and
+/// [`LocalRaft::receive`] with a snapshot may block. The transport calls them on a blocking thread.
 pub trait LocalRaft: Send + Sync + 'static {
     /// Returns the member's ID.
     fn member_id(&self) -> MemberId;
@@ -70,7 +71,7 @@ pub trait LocalRaft: Send + Sync + 'static {
     /// Fails and drops the message if the receive queue is full or the member is stopping.
     fn receive(&self, message: Message) -> Result<(), PeerReceiveError>;
 
-    /// Processes the messages queued by [`LocalRaft::receive`]. Runs on the transport thread.
+    /// Processes the messages queued by [`LocalRaft::receive`], on the calling thread.
     fn process_enqueued(&self) {}
 
     /// Returns whether `member` was removed from the cluster.
@@ -129,4 +130,7 @@ pub enum PeerReceiveError {
     /// The member is stopping or has stopped.
     #[error("etcdserver: server stopped")]
     Stopped,
+    /// A snapshot arrived like an ordinary message, instead of together with its database.
+    #[error("the snapshot came without its database")]
+    SnapshotWithoutDb,
 }

@@ -105,6 +105,17 @@ impl TransportState {
     /// Validates a message's sender and recipient, then delivers it to the local member.
     pub(crate) fn receive(&self, message: Message) -> Result<(), DeliveryError> {
         self.check_message(&message)?;
+        // The member would look for the snapshot's database, and thus make this thread use the disk.
+        if message.kind == MessageKind::Snap {
+            return Err(DeliveryError::Refused(PeerReceiveError::SnapshotWithoutDb));
+        }
+        self.local_member().receive(message).map_err(DeliveryError::Refused)
+    }
+
+    /// Like [`TransportState::receive`], for a snapshot whose database has been saved. Blocks on
+    /// disk I/O.
+    pub(crate) fn receive_snapshot(&self, message: Message) -> Result<(), DeliveryError> {
+        self.check_message(&message)?;
         self.local_member().receive(message).map_err(DeliveryError::Refused)
     }
 

@@ -36,8 +36,8 @@ const SUCCESSOR_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl MemberHandle {
     /// Accepts a message from a peer without blocking. If the inbox is full, the message is dropped
-    /// as if the network had lost it. A snapshot is accepted only once its database is on disk; see
-    /// [`MemberHandle::snapshot_receiver`].
+    /// as if the network had lost it. A snapshot is accepted only once its database is on disk (see
+    /// [`MemberHandle::snapshot_receiver`]), and that check does block.
     ///
     /// # Errors
     /// Returns `TooManyRequests` if the message was dropped, `Stopped` if the member is stopping,

@@ -52,29 +52,32 @@ where
     }
     register_sender(shared, &request);
 
-    let Some(_permit) = SnapshotTransferPermit::acquire(shared) else {
+    let Some(permit) = SnapshotTransferPermit::acquire(shared) else {
         count_unknown_sender_failure();
         let reason = "failed to save KV snapshot (too many snapshots arrive)";
         return with_cluster_id(shared, error_response(StatusCode::INTERNAL_SERVER_ERROR, reason));
     };
 
-    let response = receive_snapshot(shared, request.into_body(), remote_addr).await;
+    let response = receive_snapshot(shared, permit, request.into_body(), remote_addr).await;
     with_cluster_id(shared, response)
 }
 
 /// A permit for one of at most [`PEER_SNAPSHOTS_RECEIVED_MAX`] concurrent transfers.
-struct SnapshotTransferPermit<'a>(&'a TransportState);
+///
+/// The thread that writes the file holds it. That thread outlives the request while the disk hangs,
+/// and the leader's retries must not add more threads.
+struct SnapshotTransferPermit(Arc<TransportState>);
 
-impl<'a> SnapshotTransferPermit<'a> {
-    fn acquire(shared: &'a TransportState) -> Option<SnapshotTransferPermit<'a>> {
+impl SnapshotTransferPermit {
+    fn acquire(shared: &Arc<TransportState>) -> Option<SnapshotTransferPermit> {
         // If the limit is exceeded, dropping the permit undoes the increment.
-        let permit = SnapshotTransferPermit(shared);
+        let permit = SnapshotTransferPermit(Arc::clone(shared));
         let active_transfers = shared.incoming_snapshots.fetch_add(1, Ordering::AcqRel);
         (active_transfers < PEER_SNAPSHOTS_RECEIVED_MAX).then_some(permit)
     }
 }
 
-impl Drop for SnapshotTransferPermit<'_> {
+impl Drop for SnapshotTransferPermit {
     fn drop(&mut self) {
         self.0.incoming_snapshots.fetch_sub(1, Ordering::AcqRel);
     }
@@ -83,6 +86,7 @@ impl Drop for SnapshotTransferPermit<'_> {
 /// Reads the message, saves the database file, and then delivers the message to Raft.
 async fn receive_snapshot<B>(
     shared: &Arc<TransportState>,
+    permit: SnapshotTransferPermit,
     mut body: B,
     remote_addr: &str,
 ) -> Response<RaftBody>
@@ -122,7 +126,7 @@ where
         "receiving database snapshot"
     );
 
-    let saved_snapshot = match save_db_file(shared, message, body, input).await {
+    let saved_snapshot = match save_and_deliver(shared, permit, message, body, input).await {
         Ok(saved_snapshot) => saved_snapshot,
         Err(error) => {
             tracing::warn!(
@@ -137,24 +141,13 @@ where
         }
     };
 
-    let db_len = saved_snapshot.db_len;
-    stats.received_bytes.inc_by(db_len);
-    tracing::info!(
-        "local-member-id" = %local_id,
-        "remote-snapshot-sender-id" = %sender_id,
-        "incoming-snapshot-index" = index.0,
-        "incoming-snapshot-size-bytes" = db_len,
-        "incoming-snapshot-size" = format_bytes(db_len),
-        "download-took" = ?start_time.elapsed(),
-        "received and saved database snapshot"
-    );
-
-    match saved_snapshot.deliver() {
+    stats.received_bytes.inc_by(saved_snapshot.db_len);
+    match saved_snapshot.delivery_result {
         Ok(()) => {
             transfer_guard.record_success(start_time.elapsed());
             no_content_response()
         }
-        Err(rejection) => *rejection,
+        Err(error) => rejection_response(shared, error),
     }
 }
 
@@ -239,36 +232,16 @@ where
 }
 
 /// A snapshot whose database file has been saved to disk.
-///
-/// Dropping this value still delivers the message. Raft needs the message even if the sender has
-/// disconnected, because nothing else would install or remove the file.
 struct SavedSnapshot {
-    shared: Arc<TransportState>,
     /// Length of the database file, in bytes.
     db_len: u64,
-    /// `None` once the message has been delivered.
-    message: Option<Message>,
+    delivery_result: Result<(), DeliveryError>,
 }
 
-impl SavedSnapshot {
-    fn deliver(mut self) -> Result<(), Box<Response<RaftBody>>> {
-        let Some(message) = self.message.take() else { return Ok(()) };
-        deliver_message(&self.shared, message)
-    }
-}
-
-impl Drop for SavedSnapshot {
-    fn drop(&mut self) {
-        if let Some(message) = self.message.take() {
-            // The connection is closed, so a rejection cannot be reported to the sender.
-            let _ = deliver_message(&self.shared, message);
-        }
-    }
-}
-
-/// Streams the database file to a blocking writer thread, and waits until the file is durable.
-async fn save_db_file<B>(
+/// Streams the database file to a blocking thread, and waits until that has run [`run_writer`].
+async fn save_and_deliver<B>(
     shared: &Arc<TransportState>,
+    permit: SnapshotTransferPermit,
     message: Message,
     mut body: B,
     mut input: ChunkQueue,
@@ -281,8 +254,8 @@ where
     let limits = shared.memory.limits();
     let shared = Arc::clone(shared);
     let writer_task = threads::spawn_blocking(move || {
-        let write_result = write_db_file(&**shared.local_member(), &message, command_receiver);
-        write_result.map(|db_len| SavedSnapshot { shared, db_len, message: Some(message) })
+        let _permit = permit;
+        run_writer(&shared, message, command_receiver)
     });
 
     let forward_chunks = async {
@@ -329,6 +302,32 @@ fn is_transfer_too_slow(limits: &ClientLimits, received_bytes: u64, elapsed_secs
         && received_bytes / elapsed_secs < limits.get(Limit::SnapshotRate)
 }
 
+/// Makes the file durable, and then delivers the message. Both use the disk.
+///
+/// Raft needs the message even if the sender has disconnected, because nothing else would install
+/// or remove the file.
+fn run_writer(
+    shared: &TransportState,
+    message: Message,
+    command_receiver: mpsc::Receiver<FileWriterCommand>,
+) -> io::Result<SavedSnapshot> {
+    let start_time = std::time::Instant::now();
+    let db_len = write_db_file(&**shared.local_member(), &message, command_receiver)?;
+    tracing::info!(
+        "local-member-id" = %shared.member_id(),
+        "remote-snapshot-sender-id" = %message.from,
+        "incoming-snapshot-index" = snapshot_index(&message).0,
+        "incoming-snapshot-size-bytes" = db_len,
+        "incoming-snapshot-size" = format_bytes(db_len),
+        "download-took" = ?start_time.elapsed(),
+        "received and saved database snapshot"
+    );
+
+    let delivery_result = shared.receive_snapshot(message);
+    shared.local_member().process_enqueued();
+    Ok(SavedSnapshot { db_len, delivery_result })
+}
+
 /// Writes the file and returns its length. The file is discarded if the channel closes before
 /// [`FileWriterCommand::Finish`] arrives.
 fn write_db_file(
@@ -353,18 +352,11 @@ fn write_db_file(
     }
 }
 
-fn deliver_message(
-    shared: &TransportState,
-    message: Message,
-) -> Result<(), Box<Response<RaftBody>>> {
-    let result = shared.receive(message);
-    shared.local_member().process_enqueued();
-    let response = match result {
-        Ok(()) => return Ok(()),
-        Err(error @ (DeliveryError::SenderRemoved | DeliveryError::WrongRecipient)) => {
-            forbidden_response(error)
-        }
-        Err(DeliveryError::Refused(error)) => {
+/// Returns the response to a snapshot that was saved, but whose message was not accepted.
+fn rejection_response(shared: &TransportState, error: DeliveryError) -> Response<RaftBody> {
+    match error {
+        DeliveryError::SenderRemoved | DeliveryError::WrongRecipient => forbidden_response(error),
+        DeliveryError::Refused(error) => {
             tracing::warn!(
                 "local-member-id" = %shared.member_id(),
                 error = %error,
@@ -373,8 +365,7 @@ fn deliver_message(
             let reason = format!("failed to process raft message ({error})");
             error_response(StatusCode::INTERNAL_SERVER_ERROR, &reason)
         }
-    };
-    Err(Box::new(response))
+    }
 }
 
 #[cfg(test)]

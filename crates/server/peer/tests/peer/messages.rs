@@ -5,41 +5,31 @@ use std::time::{Duration, Instant};
 
 use mainstay_member_runtime::Transport as _;
 use mainstay_peer::LocalRaft as _;
-use mainstay_raft::{Message, MessageKind, Snapshot};
+use mainstay_raft::{Message, MessageKind};
+use mainstay_types::MemberId;
 use mainstay_types::limits::{PEER_PIPELINE_QUEUE_MAX, PEER_STREAM_QUEUE_MAX};
-use mainstay_types::{Index, MemberId, Term};
 
 use crate::support::{
-    CLUSTER, FakeMember, SnapshotReport, TIMEOUT, TestListener, TestNode, append_message,
-    build_membership, numbered_message, refusing_url, start_cluster, wait_until,
+    CLUSTER, FakeMember, TIMEOUT, TestListener, TestNode, append_message, build_membership,
+    numbered_message, refusing_url, start_cluster, wait_until,
 };
 
 #[test]
-fn transport_delivers_every_non_local_message_kind() {
+fn transport_delivers_every_ordinary_message_kind() {
     let nodes = start_cluster(3);
     let sender = &nodes[0];
     let receiver = &nodes[2];
 
-    for kind in MessageKind::ALL.into_iter().filter(|kind| !kind.is_local()) {
-        let mut message = match kind {
+    let kinds = MessageKind::ALL.into_iter();
+    for kind in kinds.filter(|kind| !kind.is_local() && *kind != MessageKind::Snap) {
+        let message = match kind {
             MessageKind::App => append_message(sender, receiver, 9),
             kind => numbered_message(kind, sender, receiver, 9),
         };
-        if kind == MessageKind::Snap {
-            let snapshot = Snapshot { index: Index(3), term: Term(2), ..Snapshot::default() };
-            message.snapshot = Some(Box::new(snapshot));
-        }
 
         sender.transport.send(vec![message.clone()]);
         assert_eq!(receiver.fake.take_messages(1), [message]);
     }
-
-    // A snapshot without a file is sent like any other message.
-    sender.fake.wait_until(|calls| {
-        calls.snapshots_sent.pop().filter(|report| {
-            *report == SnapshotReport { recipient: receiver.id(), is_success: true }
-        })
-    });
     assert!(nodes[1].fake.with_calls(|calls| calls.messages.is_empty()));
 }
 

@@ -10,7 +10,7 @@ use mainstay_member_runtime::{DbCopy, Transport as _};
 use mainstay_peer::codec::encode_stream_message;
 use mainstay_raft::{ConfState, Message, MessageKind, Snapshot};
 use mainstay_testing::TIMEOUT;
-use mainstay_types::limits::PEER_SNAPSHOT_CHUNK_BYTES;
+use mainstay_types::limits::{PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOTS_RECEIVED_MAX};
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::support::{
@@ -286,4 +286,43 @@ fn invalid_snapshot_messages_are_rejected() {
     // The length prefix exceeds the 64 MiB limit by one byte.
     assert_eq!(post_snapshot(receiver, &[0, 0, 0, 0, 4, 0, 0, 1]), 400);
     assert_eq!(receiver.fake.with_calls(|calls| (calls.files.len(), calls.messages.len())), (0, 0));
+}
+
+#[test]
+fn snapshot_message_without_db_is_refused() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+
+    sender.transport.send(vec![snapshot_message(sender, receiver)]);
+    let report = sender.fake.wait_until(|calls| calls.snapshots_sent.pop());
+    assert_eq!(report, SnapshotReport { recipient: receiver.id(), is_success: false });
+    assert!(receiver.fake.with_calls(|calls| calls.messages.is_empty()));
+}
+
+#[test]
+fn abandoned_snapshots_count_toward_limit_while_disk_hangs() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+    let stats = receiver.transport.stats().for_peer(sender.id());
+    let mut body = BytesMut::new();
+    encode_stream_message(&snapshot_message(sender, receiver), &mut body);
+    let ChunkedRequest { head, chunks } = build_chunked_request(receiver, &body);
+    let request = [head, chunks].concat();
+
+    let disk_hang = receiver.fake.disk.lock();
+    for file_count in 1..=PEER_SNAPSHOTS_RECEIVED_MAX {
+        let mut socket = connect(receiver);
+        socket.write_all(&request).expect("write to the socket");
+        receiver.fake.wait_until(|calls| (calls.started_files == file_count).then_some(()));
+        drop(socket);
+        wait_until(|| stats.snapshots_received.in_flight.get() == 0);
+    }
+    assert_eq!(post_snapshot(receiver, &body), 500);
+
+    // The files were complete, so Raft hears of them although their sender has gone.
+    drop(disk_hang);
+    receiver.fake.take_messages(PEER_SNAPSHOTS_RECEIVED_MAX);
+    wait_until(|| post_snapshot(receiver, &body) == 204);
 }

@@ -75,6 +75,8 @@ pub(crate) struct FakeMember {
     pub(crate) removed_members: Mutex<BTreeSet<MemberId>>,
     /// Whether the member rejects messages and snapshot files for lack of space.
     pub(crate) is_full: AtomicBool,
+    /// Calls that use the disk block while a test holds this lock.
+    pub(crate) disk: Mutex<()>,
     /// Number of calls to `process_enqueued`.
     pub(crate) batch_count: AtomicUsize,
     /// Whether the member refuses every peer's version.
@@ -95,6 +97,7 @@ impl FakeMember {
             recorder: Arc::default(),
             removed_members: Mutex::default(),
             is_full: AtomicBool::new(false),
+            disk: Mutex::default(),
             batch_count: AtomicUsize::new(0),
             refuses_peers: AtomicBool::new(false),
             leader_and_applied_index: Mutex::default(),
@@ -176,6 +179,10 @@ impl LocalRaft for FakeMember {
         if self.is_full.load(Ordering::Relaxed) {
             return Err(PeerReceiveError::Full);
         }
+        if message.kind == MessageKind::Snap {
+            let thread = std::thread::current();
+            assert_ne!(thread.name(), Some("peer"), "a real member uses the disk here");
+        }
         self.recorder.record(|calls| calls.messages.push(message));
         Ok(())
     }
@@ -212,6 +219,7 @@ impl LocalRaft for FakeMember {
         }
 
         self.recorder.record(|calls| calls.started_files += 1);
+        drop(self.disk.lock());
         Ok(Box::new(FakeSnapshotFile {
             bytes: Vec::new(),
             is_finished: false,
