@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mainstay_config::Config;
@@ -84,6 +85,38 @@ fn load_history(insight: &InsightCollector, path: &Path) {
     }
 }
 
+/// A write of the history file. It has a thread of its own, because the incident that causes it is
+/// often a disk that hangs.
+struct HistorySave {
+    start_time: Instant,
+    thread: JoinHandle<()>,
+}
+
+impl HistorySave {
+    fn start(path: PathBuf, bytes: Vec<u8>) -> io::Result<HistorySave> {
+        let thread = threads::spawn("insight-save", move || {
+            // Errors are ignored, because the member does not depend on this file.
+            let _ = write_history(&path, &bytes);
+        })?;
+        Ok(HistorySave { start_time: Instant::now(), thread })
+    }
+
+    fn allows_next_save(&self) -> bool {
+        self.thread.is_finished() && self.start_time.elapsed() >= SAVE_INTERVAL
+    }
+
+    fn wait(self) {
+        // If the thread panicked, the panic hook has already reported it.
+        let _ = self.thread.join();
+    }
+}
+
+fn write_history(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    mainstay_env_os::create_private_file(&temp_path)?.write_all(bytes)?;
+    std::fs::rename(temp_path, path)
+}
+
 /// The state of the `insight` thread: the cumulative totals at the end of the previous period.
 struct PeriodSampler {
     insight: Arc<InsightCollector>,
@@ -121,7 +154,7 @@ impl PeriodSampler {
     }
 
     fn run(mut self, stop_rx: &Receiver<()>) {
-        let mut saved_at = None::<Instant>;
+        let mut last_save = None::<HistorySave>;
         loop {
             let is_stopping = stop_rx.recv_timeout(PERIOD) != Err(RecvTimeoutError::Timeout);
 
@@ -133,20 +166,24 @@ impl PeriodSampler {
             let mut encoded_history = None;
             if let Some(mut history) = self.insight.lock_history() {
                 history.close_period(period, delays);
-                let may_save = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);
+                let may_save = last_save.as_ref().is_none_or(HistorySave::allows_next_save);
                 if is_stopping || (may_save && history.take_incident()) {
                     encoded_history = Some(history.save(unix_now_ms()));
                 }
             }
 
-            // Write the file only after the lock has been released.
-            if let Some(bytes) = encoded_history {
-                saved_at = Some(Instant::now());
-                // Errors are ignored, because the member does not depend on this file.
-                let _ = self.save_history(&bytes);
+            if let Some(bytes) = encoded_history.filter(|_| self.should_save_history()) {
+                // Only the save at shutdown can find the previous one unfinished.
+                if let Some(previous_save) = last_save.take() {
+                    previous_save.wait();
+                }
+                last_save = HistorySave::start(self.path.clone(), bytes).ok();
             }
 
             if is_stopping {
+                if let Some(save) = last_save {
+                    save.wait();
+                }
                 return;
             }
         }
@@ -262,15 +299,9 @@ impl PeriodSampler {
         mainstay_insight::report_usage(&key_index, &request).rows
     }
 
-    fn save_history(&self, bytes: &[u8]) -> io::Result<()> {
-        let has_free_space = self.handle.disk_state() == DiskState::HasFreeSpace
-            && self.handle.disk_free_bytes() >= HISTORY_FILE_BYTES_MAX;
-        if !has_free_space || !self.insight.counts_requests() {
-            return Ok(());
-        }
-
-        let temp_path = self.path.with_extension("new");
-        mainstay_env_os::create_private_file(&temp_path)?.write_all(bytes)?;
-        std::fs::rename(temp_path, &self.path)
+    fn should_save_history(&self) -> bool {
+        self.insight.counts_requests()
+            && self.handle.disk_state() == DiskState::HasFreeSpace
+            && self.handle.disk_free_bytes() >= HISTORY_FILE_BYTES_MAX
     }
 }

@@ -35,6 +35,22 @@ fn runtime_setting_change_applies_to_all_members_and_expires() {
 }
 
 #[test]
+fn runtime_setting_expires_while_history_file_hangs() {
+    let mut fixture = InsightFixture::start(ClusterSpec::new("insight", &[EtcdKind::Mainstay]));
+    fixture.cluster.stop(0);
+    // Opening a pipe without a reader blocks. The election at startup makes the member try that.
+    let temp_path = fixture.cluster.nodes[0].data_dir().join("member/mainstay/insight.new");
+    let mkfifo = std::process::Command::new("mkfifo").arg(temp_path).status();
+    assert!(mkfifo.expect("mkfifo runs").success());
+    fixture.cluster.restart(0);
+
+    assert_contains(&fixture.etcdctl_stdout("settings set log-level=debug --for 3s"), "debug");
+    until("the log level has reverted", || {
+        !fixture.etcdctl_stdout("settings list").contains("debug")
+    });
+}
+
+#[test]
 fn prefix_quota_rejects_only_new_keys_when_full() {
     let fixture = InsightFixture::start(
         ClusterSpec::new("insight", &[EtcdKind::Mainstay]).flag("--prefix-quota=/events/=10kB"),
