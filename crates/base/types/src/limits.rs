@@ -378,6 +378,10 @@ pub const LOGIN_IDLE_MAX: Duration = Duration::from_secs(600);
 /// Maximum number of verified JWTs to cache. At the limit, the cache is cleared (Mainstay).
 pub const JWTS_CACHED_MAX: usize = 4_096;
 
+/// Maximum memory used by the log lines that wait for one output. Beyond it, the oldest are dropped
+/// (Mainstay).
+pub const LOG_LINES_QUEUE_BYTES_MAX: usize = 16 << 20;
+
 /// Maximum length of one key in the audit log (Mainstay).
 pub const AUDIT_KEY_BYTES_MAX: usize = 1024;
 /// Maximum total length of the keys in one audit log line (Mainstay).

@@ -11,9 +11,14 @@ use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::exit_hook::run_exit_hook;
 
 /// Exit code of a Go program that panicked.
 const EXIT_CODE: i32 = 2;
+/// How long the process waits for standard error to accept the message of a panic.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 static CONTAINED_PANIC_COUNT: AtomicU64 = AtomicU64::new(0);
 
@@ -36,6 +41,8 @@ pub fn exit_on_panic() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if !IN_OPTIONAL_COMPONENT.get() {
+            run_exit_hook();
+            exit_after(MESSAGE_TIMEOUT);
             previous_hook(panic);
             std::process::exit(EXIT_CODE);
         }
@@ -43,6 +50,15 @@ pub fn exit_on_panic() {
         CONTAINED_PANIC_COUNT.fetch_add(1, Ordering::Relaxed);
         LAST_PANIC.set(Some(panic.to_string()));
     }));
+}
+
+/// Starts a thread that exits the process after `timeout`.
+fn exit_after(timeout: Duration) {
+    // Without the thread, the process still exits unless standard error hangs.
+    let _ = std::thread::Builder::new().name("shutdown".to_owned()).spawn(move || {
+        std::thread::sleep(timeout);
+        std::process::exit(EXIT_CODE)
+    });
 }
 
 /// Runs `work` for an optional component, catching any panic. `work` must not modify anything that

@@ -1,7 +1,8 @@
 //! Signal handling that matches the behavior of a Go program.
 
-use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io::{self, Read as _};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use nix::libc::{
@@ -9,7 +10,9 @@ use nix::libc::{
     SIGVTALRM, SIGXCPU, SIGXFSZ,
 };
 use nix::sys::signal::{SigSet, Signal};
-use signal_hook::flag::{register, register_conditional_shutdown};
+use parking_lot::Mutex;
+use signal_hook::flag::{register, register_conditional_shutdown, register_usize};
+use signal_hook::{SigId, low_level};
 use tokio::signal::unix::{self, SignalKind};
 
 /// Signals that Go ignores, but that would terminate this process by default. Scripts send `USR1`
@@ -23,9 +26,18 @@ const FIRST_REAL_TIME_SIGNAL: i32 = 35;
 /// Go's exit code for a fatal signal when the signal's default action does not kill the process.
 const EXIT_CODE: i32 = 2;
 
-/// Whether `TERM` and `INT` exit immediately. True until a [`StopSignals`] is created.
+/// Whether `TERM` and `INT` exit immediately. True until a [`StopSignals`] or the thread for fatal
+/// signals takes them over.
 static SHOULD_EXIT_IMMEDIATELY: LazyLock<Arc<AtomicBool>> =
     LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+
+/// Whether `QUIT` and `HUP` exit immediately. True until the thread for fatal signals starts.
+static SHOULD_QUIT_IMMEDIATELY: LazyLock<Arc<AtomicBool>> =
+    LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+
+/// The handlers that pass `TERM` and `INT` to the thread for fatal signals, until a [`StopSignals`]
+/// is created.
+static FATAL_STOP_HANDLERS: Mutex<Vec<SigId>> = Mutex::new(Vec::new());
 
 /// Installs the signal handlers. Errors are ignored, since an unsupported signal is never sent.
 pub(crate) fn install_signal_handlers() {
@@ -34,14 +46,14 @@ pub(crate) fn install_signal_handlers() {
         let _ = register(signal, Arc::default());
     }
 
-    let always_true_condition = || Arc::new(AtomicBool::new(true));
+    let quit_condition = || Arc::clone(&SHOULD_QUIT_IMMEDIATELY);
     // Exit on `SIGQUIT`, whose default action would dump core and expose all keys and passwords.
-    let _ = register_conditional_shutdown(SIGQUIT, EXIT_CODE, always_true_condition());
+    let _ = register_conditional_shutdown(SIGQUIT, EXIT_CODE, quit_condition());
 
     // A container's PID 1 needs explicit handlers, because the kernel discards its unhandled
     // signals.
     if std::process::id() == 1 {
-        let _ = register_conditional_shutdown(SIGHUP, EXIT_CODE, always_true_condition());
+        let _ = register_conditional_shutdown(SIGHUP, EXIT_CODE, quit_condition());
         for signal in [SIGTERM, SIGINT] {
             let _ = register_conditional_shutdown(
                 signal,
@@ -54,6 +66,56 @@ pub(crate) fn install_signal_handlers() {
     // Unblock the termination signals, in case the parent process had blocked them.
     let termination_signals = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
     let _ = SigSet::from_iter(termination_signals).thread_unblock();
+}
+
+/// Passes the signals that would end the process at once to a thread, which runs `before_exit` and
+/// then ends the process in the same way.
+pub(crate) fn start_fatal_signal_thread(before_exit: fn()) -> io::Result<()> {
+    let (mut wakeup_reader, wakeup_writer) = UnixStream::pair()?;
+    let last_signal = Arc::new(AtomicUsize::new(0));
+    for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
+        if is_ignored(signal) {
+            continue;
+        }
+
+        let handlers = [
+            register_usize(signal, Arc::clone(&last_signal), signal as usize)?,
+            low_level::pipe::register(signal, wakeup_writer.try_clone()?)?,
+        ];
+        if signal == SIGINT || signal == SIGTERM {
+            FATAL_STOP_HANDLERS.lock().extend(handlers);
+        }
+    }
+
+    std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
+        if wakeup_reader.read_exact(&mut [0]).is_ok() {
+            let signal = last_signal.load(Ordering::SeqCst) as i32;
+            before_exit();
+            exit_for_signal(signal);
+        }
+    })?;
+    SHOULD_EXIT_IMMEDIATELY.store(false, Ordering::SeqCst);
+    SHOULD_QUIT_IMMEDIATELY.store(false, Ordering::SeqCst);
+    Ok(())
+}
+
+/// Returns whether the process ignores `signal`, as it does `HUP` under `nohup`.
+fn is_ignored(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask_text = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    match mask_text.and_then(|text| u128::from_str_radix(text.trim(), 16).ok()) {
+        Some(mask) => mask & (1 << (signal - 1)) != 0,
+        // Without `/proc`, leave `HUP` alone, unless PID 1 has a handler for it anyway.
+        None => signal == SIGHUP && std::process::id() != 1,
+    }
+}
+
+fn exit_for_signal(signal: i32) -> ! {
+    if signal != SIGQUIT && std::process::id() != 1 {
+        // This returns only if it fails.
+        let _ = low_level::emulate_default_handler(signal);
+    }
+    low_level::exit(EXIT_CODE)
 }
 
 /// A receiver for `TERM` and `INT`. Once it is created, they no longer terminate the process.
@@ -74,6 +136,9 @@ impl StopSignals {
         let terminate = unix::signal(SignalKind::terminate())?;
         let interrupt = unix::signal(SignalKind::interrupt())?;
         SHOULD_EXIT_IMMEDIATELY.store(false, Ordering::SeqCst);
+        for handler in FATAL_STOP_HANDLERS.lock().drain(..) {
+            low_level::unregister(handler);
+        }
         Ok(StopSignals { terminate, interrupt })
     }
 

@@ -4,14 +4,15 @@
 //! {"level":"info","ts":"2026-01-02T15:04:05.000000Z","caller":"etcd/main.rs:7","msg":"ready"}
 //! ```
 //!
-//! Start with [`init`], which installs the [`Logger`] as a [`tracing::Subscriber`]. Other crates
-//! log through the `tracing` macros, so they and the logger need not know about each other.
+//! Start with [`init_for_server`], which installs the [`Logger`] as a [`tracing::Subscriber`]. Other
+//! crates log through the `tracing` macros, so they and the logger need not know about each other.
 //!
 //! Field names may be quoted literals (`"local-member-id" = %id`). Numbers and booleans are written
 //! unquoted. If a field name ends in [`JSON_SUFFIX`], the suffix is removed and the value is
 //! written as raw JSON; [`json_strings`] builds such values. Times are in UTC. Spans are ignored.
 
 mod line;
+mod queue;
 mod rotated_files;
 mod sampler;
 mod sink;
@@ -22,13 +23,18 @@ use std::cell::Cell;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use mainstay_types::limits::LOG_LINES_QUEUE_BYTES_MAX;
+use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
+use queue::{OutputQueue, QueuedLine};
+
 pub use line::{JSON_SUFFIX, json_string, json_strings};
+pub use queue::dropped_line_count;
 pub use sink::{LogFile, RotationPolicy};
 pub use systemd::notify_ready;
 pub use time::push_timestamp;
@@ -92,12 +98,60 @@ pub fn parse_log_level(name: &str) -> Option<LevelFilter> {
     })
 }
 
-/// Installs a [`Logger`] with these settings for the whole process.
+/// Installs a [`Logger`] for a command. Each thread writes its own lines, so they stay in order with
+/// the command's other output.
 ///
 /// # Errors
 /// Fails if a log file cannot be opened, or if the process already has a logger.
-pub fn init(settings: &LoggerSettings) -> io::Result<()> {
-    let logger = Logger::open(settings)?;
+pub fn init_for_command(settings: &LoggerSettings) -> io::Result<()> {
+    install(settings, Outputs::Direct(Mutex::new(open_sinks(settings)?)))
+}
+
+/// Installs a [`Logger`] for a server. Each output gets a queue and a thread, so an output that
+/// hangs delays neither the threads that log nor the other outputs.
+///
+/// The queues are flushed after a panic or a fatal signal. Before any other exit, the server must
+/// call [`flush`].
+///
+/// # Errors
+/// Fails if a log file cannot be opened, a thread cannot be started, or the process already has a
+/// logger.
+pub fn init_for_server(settings: &LoggerSettings) -> io::Result<()> {
+    let start_queue = |sink| OutputQueue::start(sink, settings.format, LOG_LINES_QUEUE_BYTES_MAX);
+    let queues =
+        open_sinks(settings)?.into_iter().map(start_queue).collect::<io::Result<Vec<_>>>()?;
+    install(settings, Outputs::Queued(Mutex::new(queues.clone())))?;
+
+    SERVER_QUEUES.get_or_init(|| queues);
+    mainstay_env_os::set_exit_hook(flush)
+}
+
+/// The queues of the logger that [`init_for_server`] has installed.
+static SERVER_QUEUES: OnceLock<Vec<Arc<OutputQueue>>> = OnceLock::new();
+
+/// How long [`flush`] waits for an output that is slow, but makes progress.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Waits until the lines logged so far have been written. Gives up on an output that accepts no
+/// line for five seconds, and on all outputs after thirty.
+pub fn flush() {
+    flush_within(FLUSH_TIMEOUT);
+}
+
+/// Like [`flush`], but waits for at most `timeout`.
+pub fn flush_within(timeout: Duration) {
+    let start = Instant::now();
+    for queue in SERVER_QUEUES.get().into_iter().flatten() {
+        queue.flush(start, timeout);
+    }
+}
+
+fn open_sinks(settings: &LoggerSettings) -> io::Result<Vec<sink::Sink>> {
+    settings.outputs.iter().map(|output| sink::Sink::open(output, settings.rotation)).collect()
+}
+
+fn install(settings: &LoggerSettings, outputs: Outputs) -> io::Result<()> {
+    let logger = Logger::new(settings.level, settings.format, outputs);
     tracing::subscriber::set_global_default(logger)
         .map_err(|_| io::Error::other("the process already has a logger"))
 }
@@ -125,25 +179,18 @@ pub struct Logger {
     level: LevelFilter,
     format: LogLineFormat,
     sampler: sampler::Sampler,
-    sinks: Mutex<Vec<sink::Sink>>,
+    outputs: Outputs,
+}
+
+/// The way in which lines reach the outputs. The mutex gives all outputs the same order.
+enum Outputs {
+    Direct(Mutex<Vec<sink::Sink>>),
+    Queued(Mutex<Vec<Arc<OutputQueue>>>),
 }
 
 impl Logger {
-    /// Creates a logger and opens all its outputs.
-    ///
-    /// # Errors
-    /// Fails if a log file cannot be opened. The error contains its path.
-    pub fn open(settings: &LoggerSettings) -> io::Result<Logger> {
-        let sinks = settings
-            .outputs
-            .iter()
-            .map(|output| sink::Sink::open(output, settings.rotation))
-            .collect::<io::Result<Vec<_>>>()?;
-        Ok(Logger::with_sinks(settings.level, settings.format, sinks))
-    }
-
-    fn with_sinks(level: LevelFilter, format: LogLineFormat, sinks: Vec<sink::Sink>) -> Logger {
-        Logger { level, format, sampler: sampler::Sampler::new(), sinks: Mutex::new(sinks) }
+    fn new(level: LevelFilter, format: LogLineFormat, outputs: Outputs) -> Logger {
+        Logger { level, format, sampler: sampler::Sampler::new(), outputs }
     }
 
     fn level(&self) -> LevelFilter {
@@ -151,10 +198,19 @@ impl Logger {
     }
 
     fn write(&self, line: &str, level: Level, now_micros: i64) {
-        let mut sinks = self.sinks.lock().unwrap_or_else(PoisonError::into_inner);
-        for sink in sinks.iter_mut() {
-            // A failed write cannot be logged, and must not stop the member.
-            let _ = sink.write(line, level, now_micros);
+        match &self.outputs {
+            Outputs::Direct(sinks) => {
+                for sink in sinks.lock().iter_mut() {
+                    // A failed write cannot be logged, and must not stop the command.
+                    let _ = sink.write(line, level, now_micros);
+                }
+            }
+            Outputs::Queued(queues) => {
+                let line = QueuedLine { text: line.into(), level, unix_micros: now_micros };
+                for queue in queues.lock().iter() {
+                    queue.push(line.clone());
+                }
+            }
         }
     }
 }
@@ -176,11 +232,12 @@ impl Subscriber for Logger {
 
         let fields = line::EventFields::from_event(event);
         let level = *event.metadata().level();
+        let caller = line::format_caller(event.metadata());
 
         // Take the buffer out of its cell, because formatting a value may log another line.
         let mut line = LINE_BUFFER.take();
         line.clear();
-        line::render(&mut line, self.format, event.metadata(), &fields, now);
+        line::render(&mut line, self.format, level, &caller, &fields, now);
         self.write(&line, level, now);
 
         if line.capacity() <= LINE_BUFFER_BYTES_MAX {

@@ -37,18 +37,19 @@ pub fn json_strings<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String
 pub(crate) fn render(
     out: &mut String,
     format: LogLineFormat,
-    metadata: &Metadata<'_>,
+    level: Level,
+    caller: &str,
     fields: &EventFields,
     now_micros: i64,
 ) {
     match format {
         LogLineFormat::Json => {
             out.push_str("{\"level\":\"");
-            out.push_str(level_name(*metadata.level()));
+            out.push_str(level_name(level));
             out.push_str("\",\"ts\":\"");
             time::push_timestamp(out, now_micros);
             out.push_str("\",\"caller\":");
-            push_quoted(out, &format_caller(metadata));
+            push_quoted(out, caller);
             out.push_str(",\"msg\":");
             push_quoted(out, &fields.message);
             out.push_str(&fields.json_fields);
@@ -56,8 +57,7 @@ pub(crate) fn render(
         }
         LogLineFormat::Console => {
             time::push_timestamp(out, now_micros);
-            let level = level_name(*metadata.level());
-            let caller = format_caller(metadata);
+            let level = level_name(level);
             let _ = write!(out, "\t{level}\t{caller}\t{}", EscapedMessage(&fields.message));
             if let Some(json_fields) = fields.json_fields.strip_prefix(',') {
                 let _ = write!(out, "\t{{{json_fields}}}");
@@ -173,7 +173,7 @@ fn level_name(level: Level) -> &'static str {
 }
 
 /// Returns `dir/file.rs:line`: the last two parts of the path, without `src`.
-fn format_caller(metadata: &Metadata<'_>) -> String {
+pub(crate) fn format_caller(metadata: &Metadata<'_>) -> String {
     let Some(path) = metadata.file() else { return metadata.target().to_owned() };
     let mut parts = path.rsplit(['/', '\\']).filter(|part| *part != "src");
     let file = parts.next().unwrap_or(path);

@@ -171,7 +171,7 @@ fn is_timestamp(text: &str) -> bool {
 }
 
 /// A background thread that compresses rotated files. Compressing a hundred megabytes takes
-/// seconds, which would otherwise block every thread that logs.
+/// seconds, which would otherwise delay the lines that follow.
 #[derive(Debug)]
 pub(crate) struct Compressor {
     /// Wakes the thread. One message is enough, because each pass compresses all files.

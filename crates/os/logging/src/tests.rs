@@ -21,8 +21,8 @@ impl Write for SharedBuffer {
 
 fn capture_log(level: LevelFilter, format: LogLineFormat, emit_logs: impl FnOnce()) -> String {
     let buffer = SharedBuffer::default();
-    let logger =
-        Logger::with_sinks(level, format, vec![sink::Sink::Writer(Box::new(buffer.clone()))]);
+    let sinks = vec![sink::Sink::Writer(Box::new(buffer.clone()))];
+    let logger = Logger::new(level, format, Outputs::Direct(sinks.into()));
     tracing::subscriber::with_default(logger, emit_logs);
     let bytes = buffer.0.lock().unwrap().clone();
     String::from_utf8(bytes).unwrap()

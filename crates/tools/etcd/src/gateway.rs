@@ -39,7 +39,9 @@ pub(crate) fn args_to_strings(args: &[OsString]) -> Vec<String> {
 
 /// Runs the gateway until it receives a stop signal.
 pub(crate) fn run(args: &GatewayArgs, raw_args: &[OsString]) -> ExitCode {
-    if let Err(error) = mainstay_logging::init(&mainstay_logging::LoggerSettings::default()) {
+    if let Err(error) =
+        mainstay_logging::init_for_server(&mainstay_logging::LoggerSettings::default())
+    {
         return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
     }
     startup_log::log_arguments(&args_to_strings(raw_args));

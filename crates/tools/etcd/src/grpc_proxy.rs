@@ -37,7 +37,7 @@ pub(crate) fn run(args: &GrpcProxyArgs, raw_args: &[OsString]) -> ExitCode {
     if args.debug {
         log_settings.level = parse_log_level("debug").unwrap_or(log_settings.level);
     }
-    if let Err(error) = mainstay_logging::init(&log_settings) {
+    if let Err(error) = mainstay_logging::init_for_server(&log_settings) {
         return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
     }
     startup_log::log_arguments(&args_to_strings(raw_args));

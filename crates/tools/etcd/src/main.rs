@@ -28,6 +28,13 @@ fn main() -> ExitCode {
     memory::disable_huge_pages();
     mainstay_env_os::prepare_process();
 
+    let exit_code = run_command_line();
+    mainstay_logging::flush();
+    exit_code
+}
+
+/// Does what the arguments and the environment ask for.
+fn run_command_line() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     if args.first().is_some_and(|arg| arg == "gateway" || arg == "grpc-proxy") {
         return run_subcommand(&args);
@@ -42,7 +49,8 @@ fn main() -> ExitCode {
         ConfigOutcome::Print { code, stdout, stderr } => print_output(code, &stdout, &stderr),
         ConfigOutcome::Refused { error, notices } => {
             // Without a valid configuration there are no log settings, so log JSON to stderr.
-            if let Err(error) = mainstay_logging::init(&mainstay_logging::LoggerSettings::default())
+            if let Err(error) =
+                mainstay_logging::init_for_server(&mainstay_logging::LoggerSettings::default())
             {
                 return print_output(1, "", &format!("etcd: {error}\n"));
             }
@@ -84,7 +92,7 @@ fn run_member(
         config.log.format = LogFormat::Console;
         config.log.level = "error".to_owned();
     }
-    if let Err(error) = mainstay_logging::init(&startup_log::log_settings(&config.log)) {
+    if let Err(error) = mainstay_logging::init_for_server(&startup_log::log_settings(&config.log)) {
         return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
     }
     if let Err(error) = mainstay_failpoints::init_from_env() {
@@ -111,6 +119,8 @@ fn run_member(
 
 /// Writes to stdout and stderr, ignoring closed streams, and returns `code` as an exit code.
 fn print_output(code: u8, stdout: &str, stderr: &str) -> ExitCode {
+    // Keep the text behind the lines that were logged before it.
+    mainstay_logging::flush();
     let _ = io::stderr().write_all(stderr.as_bytes());
     let _ = io::stdout().write_all(stdout.as_bytes());
     ExitCode::from(code)

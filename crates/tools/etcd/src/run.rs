@@ -97,14 +97,10 @@ async fn finish_stopping(etcd: Etcd, config: &Config, cause: StopCause) -> anyho
 /// Otherwise, a member waiting for a stuck thread could stay leader forever and expire no leases.
 fn start_shutdown_watchdog(config: &Config, exit_code: u8, cause: String) {
     let timeout = config.request_timeout() + SHUTDOWN_MARGIN;
-    let log_timeout = move || {
-        tracing::error!(cause, "a thread or the disk is delaying the shutdown; exiting now")
-    };
     let exit_after_timeout = move || {
         std::thread::sleep(timeout);
-        // Log from another thread, because the logger may be stuck as well.
-        let _ = threads::spawn("shutdown", log_timeout);
-        std::thread::sleep(LAST_LOG_LINE_TIMEOUT);
+        tracing::error!(cause, "a thread or the disk is delaying the shutdown; exiting now");
+        mainstay_logging::flush_within(LAST_LOG_LINE_TIMEOUT);
         std::process::exit(exit_code.into())
     };
 
@@ -135,6 +131,7 @@ fn exit_code_for_stop(cause: &StopCause) -> u8 {
 /// be killed this way, so in that case this function returns `Ok`.
 pub(crate) fn exit_with_signal(signal: i32) -> std::io::Result<()> {
     if std::process::id() != 1 {
+        mainstay_logging::flush();
         signal_hook::low_level::emulate_default_handler(signal)?;
     }
     Ok(())

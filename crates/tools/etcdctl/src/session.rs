@@ -200,7 +200,7 @@ impl Session {
 /// Enables logging to standard error, which is where the Go client logs too.
 fn init_logging() {
     // Logging may already be initialized. Any other error only means that nothing is logged.
-    let _ = mainstay_logging::init(&mainstay_logging::LoggerSettings::default());
+    let _ = mainstay_logging::init_for_command(&mainstay_logging::LoggerSettings::default());
 }
 
 fn map_connect_error(error: ConnectError) -> EtcdctlError {

@@ -48,7 +48,7 @@ pub(crate) async fn run_snapshot_save(
     };
 
     // Emit the same log lines as upstream. If this fails, the snapshot is saved without logging.
-    let _ = mainstay_logging::init(&LoggerSettings::default());
+    let _ = mainstay_logging::init_for_command(&LoggerSettings::default());
 
     let path = PathBuf::from(path);
     let mut temp_path = path.clone().into_os_string();

@@ -184,6 +184,11 @@ fn report_internal_health(table: &mut MetricsTable, member: &LocalMember) {
          member kept serving.",
         mainstay_env_os::contained_panic_count(),
     );
+    table.counter(
+        "mainstay_log_lines_dropped_total",
+        "Total number of log lines that were dropped because an output was too slow or failed.",
+        mainstay_logging::dropped_line_count(),
+    );
 }
 
 /// Reports when certificates and revocation lists expire, and failed reloads. Empty without TLS.

@@ -162,6 +162,7 @@ const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
     ("mainstay_stuck_threads", Any),
     ("mainstay_unavailable", Any),
     ("mainstay_contained_panics_total", Zero),
+    ("mainstay_log_lines_dropped_total", Zero),
     ("mainstay_disk_free_bytes", Positive),
     ("mainstay_disk_full", Zero),
     ("mainstay_disk_reserve_bytes", Positive),

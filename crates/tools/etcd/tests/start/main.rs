@@ -15,6 +15,7 @@ mod invalid_flags;
 mod kubeadm;
 mod limits;
 mod listeners;
+mod log_outputs;
 mod process;
 mod service;
 mod terminal;
