@@ -39,8 +39,8 @@ use measure::{fill, grpc_client, loads, process, report, runner, servers, worklo
 use options::{BenchCommand, CompareArgs, RunArgs, ServerArgs, TransportArgs, WorkloadArgs};
 use scenarios::compare::ComparisonConfig;
 use scenarios::{
-    archive, big, bulk, cluster, compare, failover, faults, hostile, insight, large, learner,
-    leases, login, maintenance, memory, scale, space,
+    archive, big, bulk, cluster, compare, failover, faults, hostile, insight, kubernetes, large,
+    learner, leases, login, maintenance, memory, scale, slow_disks, space,
 };
 
 /// How long each workload is measured unless `--seconds` is given.
@@ -110,10 +110,21 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<Figures> {
             let config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
             return failover::run_benchmark(&config, usize::from(*times), fault).await;
         }
-        BenchCommand::Faults { servers, only } => {
+        BenchCommand::Faults { servers, volumes, only } => {
             let mut config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
             config.duration = servers.size.seconds.unwrap_or(faults::DEFAULT_FAULT_TIME);
-            return faults::run_benchmark(&config, only.as_deref()).await;
+            return faults::run_benchmark(&config, volumes.file_system, only).await;
+        }
+        BenchCommand::Kubernetes { servers, volumes, only } => {
+            let mut config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
+            config.duration = servers.size.seconds.unwrap_or(kubernetes::DEFAULT_FAULT_TIME);
+            return kubernetes::run_benchmark(&config, volumes.file_system, only).await;
+        }
+        BenchCommand::SlowDisks { servers, volumes, latency_ms } => {
+            let defaults = ScenarioDefaults { rounds: 1, key_count: 5_000, value_bytes: 2_000 };
+            let mut config = prepare_comparison(servers, defaults)?;
+            config.duration = servers.size.seconds.unwrap_or(slow_disks::DEFAULT_DURATION);
+            return slow_disks::run_benchmark(&config, volumes.file_system, latency_ms).await;
         }
         BenchCommand::Learner(servers) => {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 262_144, value_bytes: 4_096 };

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, value_parser};
+use mainstay_volume::FileSystem;
 
 use crate::measure::conditions::limits::Conditions;
 use crate::scenarios::bulk::BulkTask;
@@ -97,9 +98,33 @@ pub(crate) enum BenchCommand {
     Faults {
         #[command(flatten)]
         servers: ServerArgs,
+        #[command(flatten)]
+        volumes: VolumeArgs,
         /// Inject only these faults.
-        #[arg(long, value_name = "NAME,NAME")]
-        only: Option<String>,
+        #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
+        only: Vec<String>,
+    },
+    /// Run Kubernetes' API servers and controller managers while the members' disks are slow or
+    /// hang. Requires root and the programs from .ci/kubernetes.
+    Kubernetes {
+        #[command(flatten)]
+        servers: ServerArgs,
+        #[command(flatten)]
+        volumes: VolumeArgs,
+        /// Inject only these faults.
+        #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
+        only: Vec<String>,
+    },
+    /// Measure how many disk operations a put takes if all disks are slow. Requires root.
+    SlowDisks {
+        #[command(flatten)]
+        servers: ServerArgs,
+        #[command(flatten)]
+        volumes: VolumeArgs,
+        /// Time that each operation of a disk takes. Each value becomes a row.
+        #[arg(long, value_name = "MS,MS", value_delimiter = ',', default_value = "10,50")]
+        #[arg(value_parser = value_parser!(u16).range(1..))]
+        latency_ms: Vec<u16>,
     },
     /// Fill three members with 1 GiB, add a fourth, and promote it once it has caught up.
     Learner(ServerArgs),
@@ -165,7 +190,7 @@ pub(crate) struct ServerArgs {
     /// The reference `etcd` binary: upstream etcd, or another build of Mainstay.
     #[arg(long, value_name = "PROGRAM", required_unless_present = "alone")]
     pub(crate) theirs: Option<PathBuf>,
-    /// Run only Mainstay (supported by compare, cluster, bulk, chores, scale and large).
+    /// Run only Mainstay (supported by compare, cluster, bulk, chores, scale, large and slow-disks).
     #[arg(long)]
     pub(crate) alone: bool,
     /// Extra flags for the Mainstay members, separated by spaces.
@@ -212,6 +237,13 @@ pub(crate) struct WorkloadArgs {
     /// Also print CPU and voluntary context switches by thread.
     #[arg(long)]
     pub(crate) threads: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct VolumeArgs {
+    /// File system of the members' volumes: ext4 or xfs.
+    #[arg(long, value_name = "NAME", default_value = "ext4", value_parser = parse_file_system)]
+    pub(crate) file_system: FileSystem,
 }
 
 #[derive(Args)]
@@ -288,6 +320,14 @@ pub(crate) struct RunArgs {
     pub(crate) workloads: WorkloadArgs,
     #[command(flatten)]
     pub(crate) size: SizeArgs,
+}
+
+fn parse_file_system(name: &str) -> anyhow::Result<FileSystem> {
+    match name {
+        "ext4" => Ok(FileSystem::Ext4),
+        "xfs" => Ok(FileSystem::Xfs),
+        _ => anyhow::bail!("expected ext4 or xfs"),
+    }
 }
 
 /// Parses a possibly fractional number of seconds.

@@ -279,6 +279,37 @@ fn bench_bulk_measures_every_task() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn bench_slow_disks_measures_at_least_one_operation_per_put() {
+    let directory = TestDirectory::new("bench-slow-disks");
+    let mainstay_path = mainstay_binary("etcd").display().to_string();
+    let dir = directory.path().display().to_string();
+    // A long election timeout prevents leader changes, which would make requests fail.
+    let flags = "--election-timeout=5000";
+    let server_args = ["slow-disks", "--ours", &mainstay_path, "--alone", "--ours-flags", flags];
+    let size_args = ["--dir", &dir, "--keys", "100", "--seconds", "1", "--latency-ms", "200"];
+
+    let rows = parse_table(&stdout_lines(&run_bench(&[&server_args[..], &size_args].concat())));
+    let median_operations: f64 = rows[0][1].parse().unwrap();
+    assert!(median_operations >= 1.0, "{rows:?}");
+}
+
+#[test]
+#[ignore = "soak: needs root, and Kubernetes from .ci/kubernetes"]
+fn soak_bench_kubernetes_counts_failures_and_exit_on_host_with_hung_disk() {
+    let directory = TestDirectory::new("bench-kubernetes");
+    let mainstay_path = mainstay_binary("etcd").display().to_string();
+    let dir = directory.path().display().to_string();
+    let server_args = ["kubernetes", "--ours", &mainstay_path, "--theirs", &mainstay_path];
+    let size_args = ["--dir", &dir, "--seconds", "20", "--only", "hung-follower"];
+
+    let rows = parse_table(&stdout_lines(&run_bench(&[&server_args[..], &size_args].concat())));
+    let [_, failed_creates, .., manager_exits] = &rows[0][..] else { panic!("{rows:?}") };
+    assert!(are_both_sides_positive(failed_creates), "{rows:?}");
+    assert_eq!(manager_exits, "1 / 1");
+}
+
+#[test]
 #[cfg(debug_assertions)]
 fn bench_report_refuses_debug_build_of_server() {
     let path = mainstay_binary("etcd").display().to_string();

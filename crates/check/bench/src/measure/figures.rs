@@ -31,6 +31,14 @@ pub(crate) enum Measure {
     FailedThroughFaulty,
     LostLeases,
     Elections,
+    P50InOperations,
+    P99InOperations,
+    FailedCreates,
+    MedianCreate,
+    FailedReads,
+    MedianRead,
+    FailedReadyChecks,
+    ManagerExits,
 }
 
 /// How the runs of a [`Measure`] are summarized.
@@ -82,6 +90,14 @@ impl Measure {
             Measure::FailedThroughFaulty => spec("Faulty members: failed", "", Summary::Maximum),
             Measure::LostLeases => spec("Lost leases", "", Summary::Maximum),
             Measure::Elections => spec("Elections", "", Summary::Maximum),
+            Measure::P50InOperations => spec("Median latency", "disk operations", Summary::Cost),
+            Measure::P99InOperations => spec("p99 latency", "disk operations", Summary::Cost),
+            Measure::FailedCreates => spec("Failed creates", "", Summary::Maximum),
+            Measure::MedianCreate => spec("Median create", "ms", Summary::Median),
+            Measure::FailedReads => spec("Failed reads", "", Summary::Maximum),
+            Measure::MedianRead => spec("Median read", "ms", Summary::Median),
+            Measure::FailedReadyChecks => spec("Failed `/readyz`", "", Summary::Maximum),
+            Measure::ManagerExits => spec("Controller managers that exit", "", Summary::Maximum),
         }
     }
 

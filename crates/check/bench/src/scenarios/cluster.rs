@@ -1,11 +1,11 @@
 //! Starts three-member clusters of both binaries, and compares them on each workload.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::SimulatedHosts;
+use mainstay_volume::{FileSystem, Volume};
 
 use crate::measure::grpc_client::Connection;
 use crate::measure::process;
@@ -19,6 +19,9 @@ use crate::measure::workloads::Workload;
 use crate::scenarios::compare::ComparisonConfig;
 
 pub(crate) const MEMBER_COUNT: usize = 3;
+/// Size of a member's volume. It holds a few WAL segments, a small database, and the space that a
+/// member reserves for emergencies.
+pub(crate) const VOLUME_BYTES: u64 = 1 << 30;
 /// How long to wait for the cluster to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -89,6 +92,8 @@ pub(crate) struct RunningMember<'a> {
 /// A running cluster. Dropping it kills the members and removes their data directories.
 pub(crate) struct BenchCluster<'a> {
     pub(crate) members: Vec<RunningMember<'a>>,
+    /// The volume of each member, or none if they use the local disk.
+    pub(crate) volumes: Vec<Volume>,
 }
 
 const MEMBER_NAMES: [&str; MEMBER_COUNT] = ["one", "two", "three"];
@@ -101,7 +106,7 @@ impl<'a> BenchCluster<'a> {
         certificates: Option<&'a Certificates>,
         hosts: Option<&'a SimulatedHosts>,
     ) -> anyhow::Result<BenchCluster<'a>> {
-        BenchCluster::start_members(config.server_spec(side, certificates), hosts, &[]).await
+        BenchCluster::start_members(config.server_spec(side, certificates), hosts, Vec::new()).await
     }
 
     /// Starts all members on loopback, with `flags` in place of the side's configured flags.
@@ -111,25 +116,28 @@ impl<'a> BenchCluster<'a> {
         flags: &[String],
     ) -> anyhow::Result<BenchCluster<'a>> {
         let spec = ServerSpec { flags: flags.to_vec(), ..config.server_spec(side, None) };
-        BenchCluster::start_members(spec, None, &[]).await
+        BenchCluster::start_members(spec, None, Vec::new()).await
     }
 
-    /// Starts all members, each on its own host and with its data on its own disk.
-    pub(crate) async fn start_on_disks(
+    /// Like [`Self::start`], but each member has its data on its own volume.
+    pub(crate) async fn start_on_volumes(
         config: &'a ComparisonConfig,
         side: Side,
-        hosts: &'a SimulatedHosts,
-        disks: &[&Path],
+        hosts: Option<&'a SimulatedHosts>,
+        file_system: FileSystem,
     ) -> anyhow::Result<BenchCluster<'a>> {
-        BenchCluster::start_members(config.server_spec(side, None), Some(hosts), disks).await
+        let volumes = (0..MEMBER_COUNT).map(|_| Volume::create(file_system, VOLUME_BYTES));
+        let volumes = volumes.collect::<Result<_, _>>();
+        let volumes = volumes.context("a volume requires root, FUSE and a loop device")?;
+        BenchCluster::start_members(config.server_spec(side, None), hosts, volumes).await
     }
 
-    /// Starts the members with settings derived from `template`. A member with an entry in `disks`
+    /// Starts the members with settings derived from `template`. A member with an entry in `volumes`
     /// stores its data there, but its stderr still goes to a file in the template's directory.
     async fn start_members(
         template: ServerSpec<'a>,
         hosts: Option<&'a SimulatedHosts>,
-        disks: &[&Path],
+        volumes: Vec<Volume>,
     ) -> anyhow::Result<BenchCluster<'a>> {
         let ports: Vec<_> = (0..MEMBER_COUNT).map(|_| ServerPorts::allocate()).collect();
         let member_host = |index: usize| match hosts {
@@ -145,14 +153,15 @@ impl<'a> BenchCluster<'a> {
                 .filter(|peer| *peer != index)
                 .map(|peer| (MEMBER_NAMES[peer].to_owned(), peer_address(peer)))
                 .collect();
+            let volume_path = volumes.get(index).map(Volume::path);
             let data_dir_flag =
-                disks.get(index).map(|disk| format!("--data-dir={}/data", disk.display()));
+                volume_path.map(|path| format!("--data-dir={}/data", path.display()));
             let spec = ServerSpec {
                 name,
                 data_dir: template
                     .data_dir
                     .with_file_name(format!("{}-{name}.etcd", template.name)),
-                disk: disks.get(index).copied().unwrap_or(&template.disk).to_owned(),
+                disk: volume_path.unwrap_or(&template.disk).to_owned(),
                 ports: ports[index],
                 host: member_host(index),
                 peers,
@@ -164,7 +173,7 @@ impl<'a> BenchCluster<'a> {
             members.push(RunningMember { server: ServerProcess::spawn(&spec)?, spec });
         }
 
-        let cluster = BenchCluster { members };
+        let cluster = BenchCluster { members, volumes };
         cluster.wait_ready().await?;
         Ok(cluster)
     }
@@ -180,7 +189,7 @@ impl<'a> BenchCluster<'a> {
 
     /// Returns a workload target with the members in a fixed order: follower, leader, follower.
     /// Otherwise the election result would determine whether a single client talks to the leader.
-    fn target(&self, leader_index: usize) -> LoadTarget {
+    pub(crate) fn target(&self, leader_index: usize) -> LoadTarget {
         let first_index = leader_index + MEMBER_COUNT - 1;
         let ordered_servers = || {
             (first_index..first_index + MEMBER_COUNT)
@@ -197,7 +206,16 @@ impl<'a> BenchCluster<'a> {
         }
     }
 
-    fn ensure_running(&self) -> anyhow::Result<()> {
+    /// Ends the hangs and the latency of all volumes.
+    pub(crate) fn repair_volumes(&self) {
+        for volume in &self.volumes {
+            volume.set_latency(Duration::ZERO);
+            volume.resume();
+        }
+    }
+
+    /// Fails if a member has exited.
+    pub(crate) fn ensure_running(&self) -> anyhow::Result<()> {
         for member in &self.members {
             member.server.ensure_running()?;
         }
@@ -234,6 +252,8 @@ async fn is_leader(server: &ServerProcess) -> bool {
 
 impl Drop for BenchCluster<'_> {
     fn drop(&mut self) {
+        // A process that waits for a hung volume cannot exit.
+        self.repair_volumes();
         for member in std::mem::take(&mut self.members) {
             let RunningMember { server, spec } = member;
             server.kill();

@@ -13,7 +13,8 @@ use crate::measure::process;
 use crate::measure::report::{self, WorkloadComparison, print_line};
 use crate::measure::runner::{WorkloadPlan, WorkloadResult, run_workload};
 use crate::measure::servers::{
-    Certificates, ServerHost, ServerPorts, ServerProcess, ServerSpec, remove_data_dir,
+    Certificates, ServerHost, ServerPorts, ServerProcess, ServerSpec, binary_version,
+    remove_data_dir,
 };
 use crate::measure::stats::{PerSide, Side, run_order};
 use crate::measure::workloads::Workload;
@@ -62,6 +63,14 @@ impl ComparisonConfig {
             peers: Vec::new(),
             flags: self.flags[side].clone(),
         }
+    }
+
+    /// Prints the versions of both binaries.
+    pub(crate) fn print_versions(&self) -> anyhow::Result<()> {
+        let mainstay_version = binary_version(&self.mainstay_binary)?;
+        let reference_version = binary_version(&self.reference_binary)?;
+        print_line(&format!("# ours: {mainstay_version}; theirs: {reference_version}"));
+        Ok(())
     }
 
     /// Returns the order in which the sides run.

@@ -4,13 +4,15 @@
 //! The command fails if Mainstay does worse than the reference by more than the randomness of one
 //! election can explain.
 
+mod cold_reads;
 mod disk;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{GoClientReport, GoLoad, SimulatedHosts};
+use mainstay_volume::{FileSystem, Volume};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::task::spawn_blocking;
@@ -19,11 +21,11 @@ use tokio::time::{sleep, timeout};
 use crate::measure::figures::{Figures, Measure};
 use crate::measure::grpc_client::Connection;
 use crate::measure::report::print_line;
-use crate::measure::servers::binary_version;
 use crate::measure::stats::Side;
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
-use disk::LoopDisk;
+use crate::scenarios::select_cases;
+use cold_reads::ColdReads;
 
 /// How long a fault lasts by default. This exceeds [`REQUEST_DEADLINE`] and the TTL of the leases.
 pub(crate) const DEFAULT_FAULT_TIME: Duration = Duration::from_secs(14);
@@ -33,10 +35,11 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 const RECOVERY_TIME: Duration = Duration::from_secs(4);
 /// Delay between the two faults of a combined case.
 const SECOND_FAULT_DELAY: Duration = Duration::from_secs(2);
-/// A slow disk blocks all writes for this long, and is then thawed briefly.
-const SLOW_DISK_FREEZE_TIME: Duration = Duration::from_secs(2);
-/// How long a slow disk accepts writes before it is frozen again.
-const SLOW_DISK_THAW_TIME: Duration = Duration::from_millis(30);
+/// Time that each operation of a slow disk takes.
+const SLOW_DISK_LATENCY: Duration = Duration::from_secs(1);
+/// How often a full disk is filled again, because a member may have freed the space that it
+/// reserves for emergencies.
+const REFILL_INTERVAL: Duration = Duration::from_secs(2);
 /// The requests that one client sends in the time by which an election or a fault may vary.
 const FAILURE_TOLERANCE: u64 = 20;
 
@@ -50,6 +53,8 @@ const ALL_ROLES: &[usize] = &[LEADER, FOLLOWER, OTHER_FOLLOWER];
 enum ClusterFault {
     SlowDisks(&'static [usize]),
     HungDisks(&'static [usize]),
+    /// The disk hangs, and other clients read keys from the member that are not in the page cache.
+    HungColdDisk(usize),
     FullDisks(&'static [usize]),
     Paused(usize),
     /// Packets from the first member to the second are lost.
@@ -58,7 +63,7 @@ enum ClusterFault {
     Partition(usize, &'static [usize]),
 }
 
-use ClusterFault::{FullDisks, HungDisks, OneWayLoss, Partition, Paused, SlowDisks};
+use ClusterFault::{FullDisks, HungColdDisk, HungDisks, OneWayLoss, Partition, Paused, SlowDisks};
 
 /// A name, its faults, and the members that count as faulty.
 type FaultCase = (&'static str, &'static [ClusterFault], &'static [usize]);
@@ -69,6 +74,7 @@ const FAULT_CASES: &[FaultCase] = &[
     ("slow-all", &[SlowDisks(ALL_ROLES)], ALL_ROLES),
     ("hung-leader", &[HungDisks(&[LEADER])], &[LEADER]),
     ("hung-follower", &[HungDisks(&[FOLLOWER])], &[FOLLOWER]),
+    ("hung-follower+cold-reads", &[HungColdDisk(FOLLOWER)], &[FOLLOWER]),
     ("hung-all", &[HungDisks(ALL_ROLES)], ALL_ROLES),
     ("full-leader", &[FullDisks(&[LEADER])], &[LEADER]),
     ("full-follower", &[FullDisks(&[FOLLOWER])], &[FOLLOWER]),
@@ -141,34 +147,23 @@ impl FaultImpact {
     }
 }
 
-/// Runs all fault cases, or the comma-separated `selection`, and prints the table.
+/// Runs all fault cases, or those in `selection`, and prints the table.
 pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
-    selection: Option<&str>,
+    file_system: FileSystem,
+    selection: &[String],
 ) -> anyhow::Result<Figures> {
-    let all_names: Vec<&str> = FAULT_CASES.iter().map(|(name, ..)| *name).collect();
-    let selected_names: Vec<&str> = match selection {
-        Some(selection) => selection.split(',').collect(),
-        None => all_names.clone(),
-    };
-    if let Some(unknown_name) = selected_names.iter().find(|name| !all_names.contains(name)) {
-        bail!("unknown fault {unknown_name}; --only accepts {}", all_names.join(", "));
-    }
-
+    let cases = select_cases(FAULT_CASES, |(name, ..)| name, selection)?;
     GoLoad::build()?;
-    print_line(&format!(
-        "# ours: {}; theirs: {}",
-        binary_version(&config.mainstay_binary)?,
-        binary_version(&config.reference_binary)?
-    ));
+    config.print_versions()?;
 
     let mut figures = Figures::default();
     let mut regressions = Vec::new();
-    for case @ (name, ..) in FAULT_CASES.iter().filter(|(name, ..)| selected_names.contains(name)) {
+    for case @ (name, ..) in cases {
         print_line(&format!("# {name}, for {:?}", config.duration));
         let (mainstay_result, reference_result) = tokio::join!(
-            measure_impact(config, Side::Mainstay, case),
-            measure_impact(config, Side::Reference, case)
+            measure_impact(config, Side::Mainstay, file_system, case),
+            measure_impact(config, Side::Reference, file_system, case)
         );
         let mainstay = mainstay_result.context(*name)?;
         let reference = reference_result.context(*name)?;
@@ -203,17 +198,17 @@ fn is_regression(mainstay: &FaultImpact, reference: &FaultImpact) -> bool {
 async fn measure_impact(
     config: &ComparisonConfig,
     side: Side,
+    file_system: FileSystem,
     &(_, faults, faulty_roles): &FaultCase,
 ) -> anyhow::Result<FaultImpact> {
     let hosts = SimulatedHosts::new(MEMBER_COUNT)?;
-    let mount_disk =
-        |index| LoopDisk::mount(&config.directory.join(format!("{}-disk-{index}", side.name())));
-    let disks = (0..MEMBER_COUNT).map(mount_disk).collect::<anyhow::Result<Vec<_>>>()?;
-    let disk_paths: Vec<_> = disks.iter().map(LoopDisk::path).collect();
+    let cluster = BenchCluster::start_on_volumes(config, side, Some(&hosts), file_system).await?;
+    if faults.iter().any(|fault| matches!(fault, HungColdDisk(_))) {
+        cold_reads::store_keys(&cluster.members[0].server.endpoint).await?;
+    }
 
-    let cluster = BenchCluster::start_on_disks(config, side, &hosts, &disk_paths).await?;
     let leader_index = cluster.wait_for_leader().await?;
-    let injector = FaultInjector { hosts: &hosts, disks: &disks, cluster: &cluster, leader_index };
+    let injector = FaultInjector { hosts: &hosts, cluster: &cluster, leader_index };
     let initial_term = fetch_highest_term(&cluster).await;
 
     let address = |role: &usize| {
@@ -225,10 +220,8 @@ async fn measure_impact(
     let load = spawn_blocking(move || GoLoad::start(&clients, REQUEST_DEADLINE)).await??;
     sleep(Duration::from_secs(1)).await;
 
-    let inject_result = injector.inject_and_sustain(faults, config.duration).await;
-    // Heal even after an error, because a process blocked on a frozen disk cannot be killed.
-    let heal_result = injector.heal();
-    inject_result.and(heal_result)?;
+    injector.inject_and_sustain(faults, config.duration).await?;
+    injector.heal()?;
     sleep(RECOVERY_TIME).await;
 
     let mut reports = spawn_blocking(|| load.stop()).await??;
@@ -268,7 +261,6 @@ async fn fetch_highest_term(cluster: &BenchCluster<'_>) -> u64 {
 /// Injects faults into the network, disks and processes of a cluster.
 struct FaultInjector<'a> {
     hosts: &'a SimulatedHosts,
-    disks: &'a [LoopDisk],
     cluster: &'a BenchCluster<'a>,
     leader_index: usize,
 }
@@ -280,8 +272,13 @@ impl FaultInjector<'_> {
         faults: &[ClusterFault],
         duration: Duration,
     ) -> anyhow::Result<()> {
+        let mut cold_reads = ColdReads::default();
         for (index, fault) in faults.iter().enumerate() {
             self.inject_fault(*fault)?;
+            if let HungColdDisk(role) = fault {
+                cold_reads.start(&self.cluster.members[self.member_index(*role)].server.endpoint);
+            }
+
             // Consecutive one-way losses form a single fault, so they start together.
             let needs_delay =
                 faults.get(index + 1).is_some_and(|next| !matches!(next, OneWayLoss(..)));
@@ -291,28 +288,38 @@ impl FaultInjector<'_> {
         }
 
         let end = Instant::now() + duration;
-        while Instant::now() + SLOW_DISK_FREEZE_TIME / 2 < end {
-            sleep(SLOW_DISK_FREEZE_TIME).await;
-            for fault in faults {
-                if let SlowDisks(roles) = fault {
-                    self.apply_to_disks(roles, LoopDisk::thaw)?;
-                    sleep(SLOW_DISK_THAW_TIME).await;
-                }
-                // Freeze slow disks again. Also refill full disks, because a member may have freed
-                // the disk space that it reserves for emergencies.
-                if let SlowDisks(_) | FullDisks(_) = fault {
-                    self.inject_fault(*fault)?;
-                }
+        while Instant::now() + REFILL_INTERVAL / 2 < end {
+            sleep(REFILL_INTERVAL).await;
+            for fault in faults.iter().filter(|fault| matches!(fault, FullDisks(_))) {
+                self.inject_fault(*fault)?;
             }
         }
-        Ok(())
+        cold_reads.ensure_disk_was_needed()
     }
 
     fn inject_fault(&self, fault: ClusterFault) -> anyhow::Result<()> {
         let cut_link = |from, to| self.hosts.cut(self.member_index(from), self.member_index(to));
         match fault {
-            SlowDisks(roles) | HungDisks(roles) => self.apply_to_disks(roles, LoopDisk::freeze)?,
-            FullDisks(roles) => self.apply_to_disks(roles, LoopDisk::fill)?,
+            SlowDisks(roles) => {
+                for volume in self.volumes(roles) {
+                    volume.set_latency(SLOW_DISK_LATENCY);
+                }
+            }
+            HungDisks(roles) => {
+                for volume in self.volumes(roles) {
+                    volume.hang();
+                }
+            }
+            HungColdDisk(role) => {
+                let volume = &self.cluster.volumes[self.member_index(role)];
+                volume.evict_cached_pages()?;
+                volume.hang();
+            }
+            FullDisks(roles) => {
+                for volume in self.volumes(roles) {
+                    disk::fill(volume.path())?;
+                }
+            }
             Paused(role) => kill(self.pid(self.member_index(role)), Signal::SIGSTOP)?,
             OneWayLoss(from, to) => cut_link(from, to)?,
             Partition(role, peer_roles) => {
@@ -328,28 +335,17 @@ impl FaultInjector<'_> {
 
     /// Removes all faults. A member that has exited is not restarted.
     fn heal(&self) -> anyhow::Result<()> {
-        self.apply_to_disks(ALL_ROLES, LoopDisk::thaw)?;
-        self.apply_to_disks(ALL_ROLES, LoopDisk::release_space)?;
-        for index in 0..MEMBER_COUNT {
+        self.cluster.repair_volumes();
+        for (index, volume) in self.cluster.volumes.iter().enumerate() {
+            disk::release_space(volume.path())?;
             kill(self.pid(index), Signal::SIGCONT)?;
         }
         Ok(self.hosts.heal()?)
     }
 
-    /// Applies `action` concurrently to the disks of the members with these roles.
-    fn apply_to_disks(
-        &self,
-        roles: &[usize],
-        action: fn(&LoopDisk) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        std::thread::scope(|scope| {
-            let disks = roles.iter().map(|role| &self.disks[self.member_index(*role)]);
-            let threads: Vec<_> = disks.map(|disk| scope.spawn(move || action(disk))).collect();
-            for thread in threads {
-                thread.join().expect("a disk action panicked")?;
-            }
-            Ok(())
-        })
+    /// Returns the volumes of the members with these roles.
+    fn volumes(&self, roles: &[usize]) -> impl Iterator<Item = &Volume> {
+        roles.iter().map(|role| &self.cluster.volumes[self.member_index(*role)])
     }
 
     fn member_index(&self, role: usize) -> usize {

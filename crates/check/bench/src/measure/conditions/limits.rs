@@ -21,7 +21,8 @@ pub(crate) enum Conditions {
 pub(crate) struct MemberLimits {
     pub(crate) iops: u64,
     pub(crate) mb_per_second: u64,
-    /// Time that is added to each `fsync` and `fdatasync`.
+    /// Time that is added to each `fsync` and `fdatasync`. These conditions imitate healthy disks
+    /// under heavy load, where serving a `Volume` would take CPU time from the measured members.
     pub(crate) sync_delay: Duration,
     pub(crate) peer_round_trip: Duration,
     pub(crate) cpus: Option<f64>,
