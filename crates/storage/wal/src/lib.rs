@@ -86,6 +86,7 @@ mod segment;
 pub mod snap;
 mod tail;
 mod wal;
+mod zero_fill;
 mod zeros;
 
 pub use error::WalError;

@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_raft::{Entry, EntryKind, HardState};
@@ -16,12 +17,12 @@ use crate::name::{self, SegmentName};
 use crate::record::{RecordEncoder, SnapshotRecord, WalMetadata};
 use crate::replay::{self, OpenedLog, WalReplay};
 use crate::segment::{Segment, SegmentEnd};
+use crate::zero_fill::ZeroFill;
 
 /// The increment, in bytes, by which a segment grows beyond its preallocated size.
 const GROW_BYTES: u64 = 256 << 10;
-/// Small writes initialize the segment up to the next multiple of this many bytes, or of a quarter
-/// of the segment if that is less.
-const INITIALIZE_BYTES: u64 = 64 << 10;
+/// The size of a page in the page cache, on most systems.
+const PAGE_BYTES: u64 = 4096;
 /// Maximum buffer capacity that is retained between saves, in bytes.
 const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
@@ -61,6 +62,7 @@ pub struct Wal {
     offset: u64,
     /// Allocated size of the last segment, in bytes.
     allocated_bytes: u64,
+    zero_fill: ZeroFill,
     /// Encoded records that are not written yet. Between calls, some remain only if the disk was
     /// full.
     encoder: RecordEncoder,
@@ -137,6 +139,7 @@ impl Wal {
             segments: VecDeque::new(),
             offset: 0,
             allocated_bytes: 0,
+            zero_fill: ZeroFill::default(),
             encoder: RecordEncoder::new(0),
             pending_write_ends: VecDeque::new(),
             prepared_segment: None,
@@ -220,6 +223,7 @@ impl Wal {
             segments: segments.into(),
             offset: end.offset,
             allocated_bytes,
+            zero_fill: ZeroFill::default(),
             encoder: RecordEncoder::new(end.crc),
             pending_write_ends: VecDeque::new(),
             prepared_segment: None,
@@ -251,6 +255,11 @@ impl Wal {
     /// This is meant for a nearly full disk, which has no space for a whole segment.
     pub fn set_grow_only(&mut self, is_enabled: bool) {
         self.is_grow_only = is_enabled;
+    }
+
+    /// Reports how long a save took. The slower the disk, the more zeros are written at once.
+    pub fn record_save_time(&mut self, elapsed: Duration) {
+        self.zero_fill.record_sync_time(elapsed);
     }
 
     fn notify_observer(&mut self, phase: WritePhase) {
@@ -607,17 +616,21 @@ impl Wal {
                 };
         }
 
+        // The zeros may have left the page cache, and writing a part of their page would read it.
+        let last_page = end - end % PAGE_BYTES;
+        if last_page >= self.offset && last_page < self.zero_fill.filled_end() {
+            file.initialize_blocks(last_page, PAGE_BYTES.min(self.allocated_bytes - last_page));
+        }
+
         let records = &self.encoder.buffer[..write_len];
         file.write_at(self.offset, records).context("write", path)?;
 
-        // The first write to a preallocated block also changes the file's metadata, which costs the
-        // sync another disk request or a journal commit. Several small writes can share that cost.
-        let step_bytes = (self.options.segment_bytes / 4).clamp(1, INITIALIZE_BYTES);
-        let initialized_end = end.next_multiple_of(step_bytes);
-        let is_small = write_len as u64 <= step_bytes / 4;
-        let has_crossed_boundary = initialized_end > self.offset.next_multiple_of(step_bytes);
-        if is_small && has_crossed_boundary && self.options.sync && !self.is_grow_only {
-            file.initialize_blocks(end, initialized_end.min(self.allocated_bytes) - end);
+        let segment_bytes = self.options.segment_bytes.min(self.allocated_bytes);
+        if self.options.sync
+            && !self.is_grow_only
+            && let Some(step) = self.zero_fill.next_step(self.offset..end, segment_bytes)
+        {
+            file.initialize_blocks(step.start, step.end - step.start);
         }
         Ok(())
     }
@@ -662,6 +675,7 @@ impl Wal {
 
         self.offset = self.encoder.buffer.len() as u64;
         self.allocated_bytes = self.options.segment_bytes.max(self.offset);
+        self.zero_fill.begin_segment();
         self.encoder.buffer.clear();
         self.segments.push_back(Segment { name, path, file });
         self.has_failed = false;

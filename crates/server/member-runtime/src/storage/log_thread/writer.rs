@@ -216,7 +216,11 @@ impl LogWriter {
 
         fail_point!("raftBeforeSave");
         let entries = std::mem::take(&mut batch.entries);
+        let save_start = self.clock.now();
         self.wal.save(batch.hard_state.take().as_ref(), &entries, batch.must_sync)?;
+        if !entries.is_empty() {
+            self.wal.record_save_time(self.clock.now().saturating_sub(save_start));
+        }
         fail_point!("raftAfterSave");
 
         // A slow committer may deliver a snapshot older than the received one. Skip it, because
