@@ -258,7 +258,7 @@ pub struct BackendConfig {
     pub quota_bytes: Option<u64>,
     /// Maximum time between commits.
     pub batch_interval: Duration,
-    /// Maximum time between commits under a light, steady write load. Differs from
+    /// Maximum time between commits on a slow disk or under a light, steady write load. Differs from
     /// `batch_interval` only if `--backend-batch-interval` is 0.
     pub batch_interval_max: Duration,
     /// Maximum number of operations between commits.

@@ -1,6 +1,7 @@
 //! Creates and connects the [`Part`]s of a booted member, without starting any threads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_apply::StateMachine;
 use mainstay_apply::quota::Quota;
@@ -330,6 +331,8 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         snap_dir: shared.options.snap_path(),
         max_snapshots: shared.options.max_snapshots,
         interval: shared.options.backend_batch_interval,
+        interval_max: shared.options.backend_batch_interval_max,
+        rest_until: Duration::ZERO,
         small_commits: SmallCommitLimiter::new(shared.options.backend_batch_interval_max),
         has_other_voters: Box::new(move || {
             shared_for_voters.published.membership().voters().len() > 1

@@ -2,7 +2,7 @@
 //!
 //! A request only waits for the log. The committer commits pending rows after
 //! `--backend-batch-interval`: sooner if `--backend-batch-limit` operations or many bytes are
-//! pending, and later after many [small commits](small_commits). The thread also takes the
+//! pending, and later after a slow commit or many [small ones](small_commits). The thread also takes the
 //! snapshots that allow log segments to be purged, shrinks the database file, and pins the database
 //! so that it can be copied to another member or to the archive.
 //!
@@ -54,6 +54,9 @@ const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before storing the page checksums is retried. Each failed attempt briefly uses up the last
 /// blocks of a full disk.
 const CHECKSUMS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// After a timed commit, the next one waits this many times as long as it took. That leaves most of
+/// a saturated disk to the log, which requests wait for.
+const REST_FACTOR: u32 = 4;
 
 /// State of the committer thread.
 pub(crate) struct Committer {
@@ -63,6 +66,10 @@ pub(crate) struct Committer {
     pub(crate) max_snapshots: usize,
     /// Normal delay between applying a row and committing it (`--backend-batch-interval`).
     pub(crate) interval: Duration,
+    /// The longest rest between two timed commits.
+    pub(crate) interval_max: Duration,
+    /// The time before which no timed commit starts.
+    pub(crate) rest_until: Duration,
     pub(crate) small_commits: SmallCommitLimiter,
     /// Returns whether other voters also store every acknowledged write.
     pub(crate) has_other_voters: Box<dyn Fn() -> bool + Send>,
@@ -214,7 +221,7 @@ impl Committer {
                     *commit_due = Some(now + self.interval);
                     return CommitterStepOutcome::NothingCommitted;
                 }
-                self.commit(commands)
+                self.commit_and_rest(commands)
             }
             Some(CommitCommand::Stop) | None => return CommitterStepOutcome::NothingCommitted,
         };
@@ -225,13 +232,25 @@ impl Committer {
         )
     }
 
-    /// Returns whether the rate limit on small commits delays this commit. If not, the commit is
-    /// counted against that limit.
+    /// Returns whether a rest or the rate limit on small commits delays this commit. If not, the
+    /// commit is counted against that limit.
     fn should_postpone_commit(&mut self, now: Duration) -> bool {
-        if self.space.is_db_full() || !(self.has_other_voters)() {
+        if self.space.is_db_full() {
             return false;
         }
-        !self.small_commits.try_acquire(now, self.backend.pending_bytes())
+        if now < self.rest_until {
+            return true;
+        }
+        (self.has_other_voters)()
+            && !self.small_commits.try_acquire(now, self.backend.pending_bytes())
+    }
+
+    fn commit_and_rest(&mut self, commands: &CommitQueue) -> Result<(), CommitterError> {
+        let start = self.clock.now();
+        self.commit(commands)?;
+        let end = self.clock.now();
+        self.rest_until = end + self.interval_max.min(end.saturating_sub(start) * REST_FACTOR);
+        Ok(())
     }
 
     /// Logs a failure to store the page checksums, and retries when that is due. Without them, the
