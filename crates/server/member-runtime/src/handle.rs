@@ -237,9 +237,7 @@ impl MemberHandle {
         // A cluster's only member cannot be deposed, and it publishes its view before replying, so
         // its current view is linearizable.
         if self.shared.status.is_view_linearizable() {
-            // Clients and load balancers use such reads as health checks, and a member whose WAL is
-            // stuck must not look healthy.
-            return if self.is_log_stuck() { self.wait_for_log_sync().await } else { Ok(()) };
+            return Ok(());
         }
 
         let start = self.shared.clock.now();
@@ -286,12 +284,6 @@ impl MemberHandle {
         tokio::time::timeout(self.request_timeout(), sync_future)
             .await
             .map_err(|_| RequestError::Timeout)
-    }
-
-    /// Returns whether a WAL write has been in progress for longer than a sync should take.
-    fn is_log_stuck(&self) -> bool {
-        let shared = &self.shared;
-        shared.log.progress().is_stuck(|| shared.clock.now()) && !shared.space.is_log_waiting()
     }
 
     /// Proposes a request without a user: either an internal request, or a client request while

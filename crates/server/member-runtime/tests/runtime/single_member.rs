@@ -233,10 +233,9 @@ fn compaction_deletes_rows_only_after_hashing() {
     runtime.stop();
 }
 
-/// A single voter does not need its WAL for reads, so they could succeed on a hung disk. Load
-/// balancers and Kubernetes use reads as health checks, which must fail in that case.
+/// A single voter does not need its WAL for reads, and its clients have no other member to use.
 #[test]
-fn hung_wal_sync_blocks_reads_and_health_checks() {
+fn hung_wal_sync_blocks_health_checks_but_not_reads() {
     let data_dir = TempDataDir::new("hung");
     let gate = DiskGate::closed(BlockedCalls::WalSyncs);
     gate.open();
@@ -249,8 +248,6 @@ fn hung_wal_sync_blocks_reads_and_health_checks() {
     block_on(async {
         runtime.ready().await;
         let handle = runtime.handle();
-        // A write counts as hung after one second, so freeze the clock just before that.
-        clock.freeze_after(Duration::from_millis(900));
         put(&handle, "k", "before").await;
         handle.wait_for_log_sync().await.expect("no write is pending");
 
@@ -262,7 +259,6 @@ fn hung_wal_sync_blocks_reads_and_health_checks() {
             }
             let check_health =
                 || tokio::time::timeout(Duration::from_millis(20), handle.wait_for_log_sync());
-            let read_within = |timeout| tokio::time::timeout(timeout, handle.read_barrier());
 
             // Retry until the put is pending. The gate may have blocked the sync of the next
             // WAL segment, before the put arrived in the log.
@@ -274,18 +270,16 @@ fn hung_wal_sync_blocks_reads_and_health_checks() {
             tokio::time::timeout(TIMEOUT, wait_for_blocked_check)
                 .await
                 .expect("health check waits for the pending write");
-            read_within(TIMEOUT)
-                .await
-                .expect("ordinary read does not wait yet")
-                .expect("read succeeds");
 
             clock.advance_and_resume(Duration::from_secs(2));
-            read_within(Duration::from_millis(20)).await.expect_err("read waits for a hung write");
+            tokio::time::timeout(TIMEOUT, handle.read_barrier())
+                .await
+                .expect("a read does not wait for the log")
+                .expect("read succeeds");
 
             let health_check = handle.wait_for_log_sync();
             gate.open();
             health_check.await.expect("member recovers after the sync");
-            handle.read_barrier().await.expect("member recovers after the sync");
         };
 
         tokio::join!(blocked_put, check_reads);

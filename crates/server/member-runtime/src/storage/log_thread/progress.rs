@@ -10,8 +10,7 @@ use tokio::sync::Notify;
 
 use super::to_millis;
 
-/// A write that takes longer than this triggers a warning (etcd, `warnSyncDuration`) and blocks
-/// linearizable reads.
+/// A write that takes longer than this triggers a warning (etcd, `warnSyncDuration`).
 pub(crate) const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 /// Minimum time between warnings. The final warning about an already reported write is exempt.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -93,20 +92,6 @@ impl SyncProgress {
         Some((write_start, Duration::from_millis(elapsed_ms)))
     }
 
-    /// Returns whether a write is running.
-    pub(crate) fn is_writing(&self) -> bool {
-        self.write_start.load(Ordering::Relaxed) != 0
-    }
-
-    /// Returns whether pending writes are blocked by a slow one.
-    pub(crate) fn is_stuck(&self, now: impl FnOnce() -> Duration) -> bool {
-        // This runs for every read, so avoid reading the clock unless a write is running.
-        self.is_writing()
-            && self.durable_count.load(Ordering::Acquire)
-                < self.submitted_count.load(Ordering::Acquire)
-            && self.current_write(now()).is_some_and(|(_, elapsed)| elapsed > SLOW_SYNC_THRESHOLD)
-    }
-
     /// Waits until all writes submitted so far are durable, or until `should_give_up` returns true.
     pub(crate) async fn wait_until_synced(&self, should_give_up: impl Fn() -> bool) {
         let target_count = self.submitted_count.load(Ordering::Acquire);
@@ -160,20 +145,5 @@ mod tests {
 
         progress.begin_write(millis(90_000));
         assert!(!progress.end_write(millis(90_900), millis(900)), "the write was not slow");
-    }
-
-    #[test]
-    fn log_is_stuck_only_while_submitted_write_is_slow() {
-        let progress = SyncProgress::default();
-        progress.begin_write(millis(0));
-        assert!(!progress.is_stuck(|| millis(9000)), "no write is pending");
-
-        progress.record_submitted();
-        assert!(!progress.is_stuck(|| millis(1000)));
-        assert!(progress.is_stuck(|| millis(1001)));
-
-        progress.end_write(millis(2000), millis(2000));
-        progress.record_durable(1);
-        assert!(!progress.is_stuck(|| millis(9000)));
     }
 }
