@@ -268,6 +268,7 @@ impl RaftNode {
 
     fn push_effects(&mut self, mut output: RaftOutput, effects: &mut Vec<Effect>) {
         self.ack_filter.remove_repeated_acks(&mut output, self.raft.status().commit);
+        self.ack_filter.remove_waiting_messages(&mut output);
         announce_term_check(&mut output.messages);
         announce_term_check(&mut output.after_persist);
         let needs_persist = output.needs_storage();

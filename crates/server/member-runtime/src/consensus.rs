@@ -61,8 +61,6 @@ use timers::{TickTimer, WritePauseTimer};
 
 /// Maximum number of commands processed per batch. A single WAL write covers all of them.
 const COMMANDS_PER_BATCH_MAX: usize = 4096;
-/// How often to check whether the log thread's full queue has drained.
-const FULL_LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state protected by the Raft lock: the Raft node and everything waiting on its progress.
 pub(crate) struct Consensus {
@@ -85,8 +83,6 @@ pub(crate) struct Consensus {
 
     /// Database copies for the snapshot messages that Raft is about to send, by follower.
     outgoing_snapshots: BTreeMap<MemberId, Arc<dyn DbCopy>>,
-    /// Whether Raft was last skipped because the log thread's queue was full.
-    was_log_queue_full: bool,
     is_stopping: bool,
 }
 
@@ -110,8 +106,8 @@ impl Consensus {
             auth_barrier: AuthBarrier::default(),
             leadership_log: LeadershipLog::default(),
             unavailability: None,
+            is_unavailability_logged: false,
             outgoing_snapshots: BTreeMap::new(),
-            was_log_queue_full: false,
             is_stopping: false,
             shared,
         }
@@ -402,13 +398,6 @@ impl Consensus {
         }
     }
 
-    /// Returns whether Raft must pause because the log thread's queue is full. The applier needs no
-    /// such check: unapplied entries count towards Raft's own backlog limit. That includes the
-    /// queued entries, so this limit need not shrink when memory is short.
-    fn is_log_queue_full(&self) -> bool {
-        self.shared.log.is_full(2 * self.shared.options.limits.backlog)
-    }
-
     fn publish_status(&mut self, status: &RaftNodeStatus) {
         self.leadership_log.log_role(&self.shared, status.role, status.term);
 
@@ -455,22 +444,14 @@ impl Consensus {
 impl CommandProcessor for Consensus {
     fn run_turn(&mut self) -> LoopControl {
         let _no_disk = NoDiskGuard::new();
-        self.was_log_queue_full = self.is_log_queue_full();
-        if !self.is_stopping && !self.was_log_queue_full {
+        if !self.is_stopping {
             self.turn();
         }
         if self.is_stopping { LoopControl::Stop } else { LoopControl::Continue }
     }
 
     fn next_turn(&self) -> NextTurn {
-        if self.was_log_queue_full {
-            return NextTurn::At(self.shared.clock.now() + FULL_LOG_POLL_INTERVAL);
-        }
         NextTurn::OnInput(Some(self.ticks.next_tick()))
-    }
-
-    fn has_capacity(&self) -> bool {
-        !self.is_log_queue_full()
     }
 
     /// Waits until the log has persisted everything sent to it, and executes the resulting effects.

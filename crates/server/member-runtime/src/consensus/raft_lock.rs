@@ -47,9 +47,6 @@ pub(crate) trait CommandProcessor: Any + Send {
     /// Returns when the consensus thread must next call [`Self::run_turn`].
     fn next_turn(&self) -> NextTurn;
 
-    /// Returns whether the log thread is keeping up, in which case any thread may run Raft.
-    fn has_capacity(&self) -> bool;
-
     /// Finishes the work in progress. Called on the consensus thread after [`Self::run_turn`] has
     /// returned [`LoopControl::Stop`].
     fn drain_before_stop(&mut self);
@@ -186,7 +183,7 @@ impl RaftLock {
     /// Processes the queue on the calling thread, without ever waiting for the lock.
     ///
     /// If the lock is taken, its holder does the work instead. The consensus thread takes over if
-    /// the member is starting or stopping, if the log thread lags, or after [`PASSES_MAX`] passes.
+    /// the member is starting or stopping, or after [`PASSES_MAX`] passes.
     pub(crate) fn process_pending_work(&self) {
         if self.consensus_thread_only.load(Ordering::Acquire) {
             self.wake();
@@ -198,7 +195,7 @@ impl RaftLock {
 
     /// Runs one turn of Raft. Breaks if the consensus thread has to take over.
     fn run_pass(&self, slot: &mut Option<Box<dyn CommandProcessor>>) -> ControlFlow<()> {
-        let Some(mut state) = slot.take_if(|state| state.has_capacity()) else {
+        let Some(mut state) = slot.take() else {
             return ControlFlow::Break(());
         };
 

@@ -2,6 +2,9 @@
 //!
 //! All pending entries are merged into one write and one `fdatasync`. [`write_checker`] and
 //! [`writer`] list the invariants of these writes.
+//!
+//! Raft never waits for this thread, and limits the queue by itself: queued entries count toward
+//! its backlog, and it repeats no message that is already waiting.
 
 pub(crate) mod progress;
 #[cfg(test)]
@@ -30,8 +33,8 @@ pub(crate) use write_checker::LogWriteChecker;
 use writer::PersistBatch;
 pub(crate) use writer::{LogStorage, LogWriter, PersistRequest, warn_about_slow_sync};
 
-/// Number of messages waiting for a write at which Raft pauses. Entries are limited in bytes.
-const QUEUED_MESSAGES_MAX: usize = 4096;
+/// Number of queued commands beyond which a request to sync the commit index is dropped.
+const QUEUED_COMMANDS_MAX: usize = 4096;
 /// Delay before a write to a full disk is retried.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -51,8 +54,6 @@ pub(crate) struct LogHandle {
 
 /// State that the log thread shares with its handles.
 struct SharedLogState {
-    /// Number of messages that wait for the queued writes.
-    queued_messages: QueueCounter,
     queued_bytes: QueueCounter,
     progress: Arc<SyncProgress>,
     /// Index of the oldest entry that a follower needs, or `u64::MAX`.
@@ -68,11 +69,10 @@ impl LogHandle {
         progress: Arc<SyncProgress>,
         oldest_needed_index: Arc<AtomicU64>,
     ) -> (LogHandle, Receiver<LogCommand>) {
-        let (commands, receiver) = bounded(QUEUED_MESSAGES_MAX);
+        let (commands, receiver) = bounded(QUEUED_COMMANDS_MAX);
         let log = Arc::new(SharedLogState {
             progress,
             oldest_needed_index,
-            queued_messages: QueueCounter::new(0),
             queued_bytes: QueueCounter::new(0),
             persisted_write_id: Mutex::new(None),
             is_stopping: AtomicBool::new(false),
@@ -82,25 +82,14 @@ impl LogHandle {
 
     /// Queues a write.
     pub(crate) fn persist(&self, persist: PersistRequest) {
-        self.log.queued_messages.add(persist.then_send.len(), Ordering::Relaxed);
-        self.log.queued_bytes.add(persist.max_encoded_len() as usize, Ordering::Relaxed);
+        self.log.queued_bytes.add(persist.memory_bytes() as usize, Ordering::Relaxed);
         self.log.progress.record_submitted();
         self.commands.force_send(LogCommand::Persist(persist));
     }
 
-    /// Returns an upper bound on the total size of the queued writes.
+    /// Returns the memory of the queued writes, in bytes.
     pub(crate) fn queued_bytes(&self) -> u64 {
         self.log.queued_bytes.load(Ordering::Relaxed) as u64
-    }
-
-    /// Returns whether the queue holds too many messages, or more than `bytes_max` bytes.
-    ///
-    /// The number of writes does not count. A leader with a stalled disk may queue one for each
-    /// request, and must keep running Raft in order to transfer its leadership.
-    pub(crate) fn is_full(&self, bytes_max: u64) -> bool {
-        let message_count = self.log.queued_messages.load(Ordering::Relaxed);
-        (message_count >= QUEUED_MESSAGES_MAX || self.queued_bytes() > bytes_max)
-            && !self.has_exited()
     }
 
     /// Returns whether the log thread has exited.
@@ -265,7 +254,6 @@ impl LogWriteLoop {
         else {
             return Ok(());
         };
-        log.queued_messages.subtract(then_send.len(), Ordering::Relaxed);
         if !then_send.is_empty() {
             fail_point!("raftBeforeFollowerSend");
             self.transport.send(then_send);

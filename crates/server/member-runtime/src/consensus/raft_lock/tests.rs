@@ -52,7 +52,6 @@ impl CommandRecorder {
 struct CommandCounter {
     recorder: Arc<CommandRecorder>,
     commands: Receiver<Command>,
-    has_capacity: bool,
     is_stopping: bool,
 }
 
@@ -80,10 +79,6 @@ impl CommandProcessor for CommandCounter {
         NextTurn::OnInput(None)
     }
 
-    fn has_capacity(&self) -> bool {
-        self.has_capacity
-    }
-
     fn drain_before_stop(&mut self) {
         self.recorder.state.lock().is_drained = true;
     }
@@ -105,17 +100,13 @@ impl Drop for StopGuard<'_> {
 }
 
 /// Runs `test` while a consensus thread is running, and then stops that thread.
-fn run_with_command_counter(
-    has_capacity: bool,
-    test: impl FnOnce(&RaftLock, &CommandRecorder),
-) -> CommandStats {
+fn run_with_command_counter(test: impl FnOnce(&RaftLock, &CommandRecorder)) -> CommandStats {
     let (sender, commands) = bounded(64);
     let raft_lock = Arc::new(RaftLock::new(sender));
     let recorder = Arc::new(CommandRecorder::default());
     raft_lock.install(Box::new(CommandCounter {
         recorder: Arc::clone(&recorder),
         commands: commands.clone(),
-        has_capacity,
         is_stopping: false,
     }));
 
@@ -138,7 +129,7 @@ fn queue_command(raft_lock: &RaftLock, thread_index: usize) {
 #[test]
 fn raft_lock_loses_no_commands_under_contention() {
     const COMMANDS_PER_THREAD: u64 = 2000;
-    let stats = run_with_command_counter(true, |raft_lock, recorder| {
+    let stats = run_with_command_counter(|raft_lock, recorder| {
         raft_lock.restrict_to_consensus_thread(false);
         thread::scope(|scope| {
             for thread_index in 0..4 {
@@ -159,23 +150,21 @@ fn raft_lock_loses_no_commands_under_contention() {
 }
 
 #[test]
-fn only_consensus_thread_runs_raft_when_wal_lags_or_member_stops() {
-    for (has_capacity, consensus_thread_only) in [(false, false), (true, true)] {
-        let stats = run_with_command_counter(has_capacity, |raft_lock, recorder| {
-            raft_lock.restrict_to_consensus_thread(consensus_thread_only);
-            for sent_count in 1..=100 {
-                queue_command(raft_lock, 0);
-                raft_lock.process_pending_work();
-                recorder.wait_for_commands(0, sent_count);
-            }
-        });
-        assert!(stats.processing_threads.iter().all(|thread| *thread != thread::current().id()));
-    }
+fn only_consensus_thread_runs_raft_while_lock_is_restricted() {
+    let stats = run_with_command_counter(|raft_lock, recorder| {
+        raft_lock.restrict_to_consensus_thread(true);
+        for sent_count in 1..=100 {
+            queue_command(raft_lock, 0);
+            raft_lock.process_pending_work();
+            recorder.wait_for_commands(0, sent_count);
+        }
+    });
+    assert!(stats.processing_threads.iter().all(|thread| *thread != thread::current().id()));
 }
 
 #[test]
 fn consensus_thread_exits_when_another_thread_processes_stop_command() {
-    let stats = run_with_command_counter(true, |raft_lock, recorder| {
+    let stats = run_with_command_counter(|raft_lock, recorder| {
         raft_lock.restrict_to_consensus_thread(false);
         raft_lock.try_send_without_wakeup(Command::Stop).expect("the queue is open");
         raft_lock.process_pending_work();
@@ -190,7 +179,7 @@ fn consensus_thread_exits_when_another_thread_processes_stop_command() {
 
 #[test]
 fn panic_during_turn_keeps_all_threads_from_running_raft_again() {
-    let stats = run_with_command_counter(true, |raft_lock, _| {
+    let stats = run_with_command_counter(|raft_lock, _| {
         raft_lock.restrict_to_consensus_thread(false);
         // Whichever thread processes this command panics, because its index is out of range.
         queue_command(raft_lock, 99);

@@ -8,11 +8,11 @@ use mainstay_env::Disk;
 use mainstay_env_os::OsClock;
 use mainstay_env_sim::{CrashEffect, SimDisk};
 use mainstay_membership::{self as membership, Member};
-use mainstay_raft::{Entry, EntryKind, HardState, Message, Snapshot, WriteId};
+use mainstay_raft::{Entry, EntryKind, HardState, Snapshot, WriteId};
 use mainstay_raft_node::{Effect, RaftInput};
 use mainstay_types::{Index, MemberId, Term};
 
-use super::{LogHandle, LogStorage, LogWriter, PersistBatch, PersistRequest, QUEUED_MESSAGES_MAX};
+use super::{LogStorage, LogWriter, PersistBatch, PersistRequest};
 use crate::startup::boot::{BootedMember, boot};
 use crate::startup::test_member::SmallSegments;
 use crate::stats::Stats;
@@ -160,19 +160,4 @@ fn saving_received_snapshot_is_atomic_under_power_cuts() {
         last_indexes.contains(&0) && last_indexes.contains(&(snapshot.index.0 + 2)),
         "both outcomes must occur: {last_indexes:?}"
     );
-}
-
-#[test]
-fn stalled_log_is_full_because_of_messages_or_bytes_but_not_many_small_writes() {
-    let (log, _commands) = LogHandle::new(Arc::default(), Arc::default());
-
-    for _ in 0..2 * QUEUED_MESSAGES_MAX {
-        log.persist(PersistRequest { entries: vec![Entry::default()], ..Default::default() });
-    }
-    assert!(!log.is_full(log.queued_bytes()));
-    assert!(log.is_full(log.queued_bytes() - 1));
-
-    let then_send = vec![Message::default(); QUEUED_MESSAGES_MAX];
-    log.persist(PersistRequest { then_send, ..Default::default() });
-    assert!(log.is_full(u64::MAX));
 }

@@ -29,8 +29,6 @@ use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
 
 /// Delay before preparing a segment is retried after a failure.
 const SEGMENT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Upper bound on the bytes that a WAL record adds to an entry's data.
-const RECORD_OVERHEAD_BYTES: u64 = 256;
 
 /// A write requested by Raft. Once it is durable, `write_id` is reported back.
 #[derive(Default)]
@@ -46,11 +44,10 @@ pub(crate) struct PersistRequest {
 }
 
 impl PersistRequest {
-    /// Returns an upper bound on the size of this write in the WAL, in bytes.
-    pub(super) fn max_encoded_len(&self) -> u64 {
-        let record_len = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD_BYTES;
-        // Allow for one hard state record before the entries and one after them.
-        2 * RECORD_OVERHEAD_BYTES + self.entries.iter().map(record_len).sum::<u64>()
+    /// Returns the memory that this request holds while it is queued, in bytes.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let entry_bytes: u64 = self.entries.iter().map(Entry::memory_bytes).sum();
+        entry_bytes + (size_of::<Self>() + size_of_val(&*self.then_send)) as u64
     }
 }
 
@@ -72,13 +69,13 @@ pub(super) struct PersistBatch {
     pub(super) last_write_id: Option<WriteId>,
     /// Number of merged requests.
     pub(super) count: usize,
-    /// Sum of [`PersistRequest::max_encoded_len`] over the merged requests.
+    /// Sum of [`PersistRequest::memory_bytes`] over the merged requests.
     pub(super) bytes: u64,
 }
 
 impl PersistBatch {
     pub(super) fn add(&mut self, request: PersistRequest) {
-        self.bytes += request.max_encoded_len();
+        self.bytes += request.memory_bytes();
         if let Some(snapshot) = request.snapshot {
             assert!(
                 self.count == 0,
