@@ -341,6 +341,11 @@ impl RaftNode {
         }
 
         self.availability.tick(&self.raft);
+        if self.pending_read.is_none() && self.availability.is_probe_due(&self.raft) {
+            let request_id = self.read_requests.start_probe();
+            self.send_read_request(request_id);
+        }
+
         let unsent_proposals = self.bound_proposals.take_unsent();
         self.requeue(unsent_proposals);
         self.expire_proposals();
@@ -659,11 +664,16 @@ impl RaftNode {
     fn request_read_index(&mut self, ctx: u64) {
         self.pending_read = Some(PendingRead { ctx, requested_at: self.now });
         let request_id = self.read_requests.start_request(ctx);
+        self.send_read_request(request_id);
+    }
+
+    fn send_read_request(&mut self, request_id: u64) {
         // If there is no leader, `retry_read_index` resends the request later.
         let _ = self.raft.read_index(self.config.read_epoch.wrapping_add(request_id));
     }
 
     fn on_read_confirmed(&mut self, wire_ctx: u64, index: Index, effects: &mut Vec<Effect>) {
+        self.availability.record_read_index(index);
         let request_id = wire_ctx.wrapping_sub(self.config.read_epoch);
         let Some(ctx) = self.read_requests.confirm(request_id) else { return };
         if self.pending_read.is_some_and(|pending_read| pending_read.ctx <= ctx) {

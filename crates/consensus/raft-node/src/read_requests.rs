@@ -37,6 +37,12 @@ impl ReadRequests {
         self.last_request_id
     }
 
+    /// Returns a new request ID that no read is waiting for yet.
+    pub(crate) fn start_probe(&mut self) -> u64 {
+        self.last_request_id += 1;
+        self.last_request_id
+    }
+
     /// Confirms the pending reads that started before the request, and returns the newest one.
     pub(crate) fn confirm(&mut self, request_id: u64) -> Option<u64> {
         // Ignore unknown IDs, which were issued before this member restarted.

@@ -78,8 +78,9 @@ pub(crate) struct Consensus {
     write_pause: WritePauseTimer,
     auth_barrier: AuthBarrier,
     leadership_log: LeadershipLog,
-    /// The reason that was last published and logged.
+    /// The reason that was last published.
     unavailability: Option<Unavailability>,
+    is_unavailability_logged: bool,
 
     /// Database copies for the snapshot messages that Raft is about to send, by follower.
     outgoing_snapshots: BTreeMap<MemberId, Arc<dyn DbCopy>>,
@@ -431,12 +432,22 @@ impl Consensus {
         self.unavailability = unavailability;
         self.shared.status.set_unavailability(unavailability);
 
+        // Waiting for the first leader is part of every startup.
+        let has_had_leader = self.shared.stats.leader_changes.get() > 0;
         match unavailability {
-            Some(reason) => tracing::warn!(
-                reason = reason.name(),
-                "this member is unavailable, and sends clients to other members; run etcdctl doctor"
-            ),
-            None => tracing::info!("this member is available again"),
+            Some(reason) if has_had_leader && !self.is_unavailability_logged => {
+                self.is_unavailability_logged = true;
+                tracing::warn!(
+                    reason = reason.name(),
+                    "this member is unavailable, and sends clients to other members; run etcdctl \
+                     doctor"
+                );
+            }
+            None if self.is_unavailability_logged => {
+                self.is_unavailability_logged = false;
+                tracing::info!("this member is available again");
+            }
+            _ => {}
         }
     }
 }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfChange, Entry, EntryKind, HardState, InitialRaftLog, Message, Role, Snapshot, WriteId,
+    ConfChange, Entry, EntryKind, HardState, InitialRaftLog, Message, MessageKind, Role, Snapshot,
+    WriteId,
 };
 use mainstay_raft_node::{Effect, RaftInput, RaftNode, RaftNodeConfig, RefuseReason};
 use mainstay_types::{Index, MemberId, Term};
@@ -30,6 +31,10 @@ pub(crate) struct TestCluster {
     /// Members whose disk writes never complete.
     pub(crate) stalled_disks: Vec<MemberId>,
     pub(crate) last_stalled_writes: BTreeMap<MemberId, WriteId>,
+    /// Number of messages that have waited for a stalled disk.
+    pub(crate) stalled_message_count: usize,
+    /// A member that receives no entries and no snapshot, as behind a link that drops large packets.
+    pub(crate) starved_member: Option<MemberId>,
     /// Two members that cannot reach each other.
     pub(crate) broken_link: Option<[MemberId; 2]>,
     /// Members whose state machines are paused, with the entries that each has yet to apply.
@@ -78,6 +83,8 @@ impl TestCluster {
             offline_members: Vec::new(),
             stalled_disks: Vec::new(),
             last_stalled_writes: BTreeMap::new(),
+            stalled_message_count: 0,
+            starved_member: None,
             broken_link: None,
             stalled_appliers: BTreeMap::new(),
             applied: BTreeMap::new(),
@@ -108,7 +115,8 @@ impl TestCluster {
 
     pub(crate) fn execute_effect(&mut self, id: MemberId, effect: Effect) {
         match effect {
-            Effect::Persist { write_id, .. } if self.stalled_disks.contains(&id) => {
+            Effect::Persist { write_id, then_send, .. } if self.stalled_disks.contains(&id) => {
+                self.stalled_message_count += then_send.len();
                 self.last_stalled_writes.insert(id, write_id);
             }
             Effect::Persist { snapshot, write_id, then_send, .. } => {
@@ -182,6 +190,12 @@ impl TestCluster {
     /// Delivers messages until none are in flight.
     pub(crate) fn deliver_messages(&mut self) {
         while let Some(message) = self.in_flight.pop_front() {
+            let is_large = message.snapshot.is_some()
+                || message.kind == MessageKind::App && !message.entries.is_empty();
+            if is_large && self.starved_member == Some(message.to) {
+                continue;
+            }
+
             let endpoints = [message.from, message.to];
             let is_link_broken =
                 self.broken_link.is_some_and(|link| endpoints.iter().all(|id| link.contains(id)));

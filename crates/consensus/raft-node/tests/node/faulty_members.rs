@@ -94,6 +94,55 @@ fn lagging_applier_makes_member_unavailable_only_without_progress() {
 }
 
 #[test]
+fn follower_without_clients_notices_that_entries_do_not_arrive() {
+    let mut cluster = start_cluster();
+    let leader = cluster.leader();
+    let [follower, _] = followers(leader);
+    cluster.starved_member = Some(follower);
+    cluster.run_ticks(50);
+    assert_eq!(cluster.members[&follower].unavailability(), None, "nothing is missing yet");
+
+    cluster.feed(leader, write(1, "large", None));
+    cluster.run_ticks(22);
+    assert_eq!(cluster.members[&follower].unavailability(), Some(Unavailability::Replication));
+
+    cluster.starved_member = None;
+    cluster.run_ticks(2);
+    assert_eq!(cluster.members[&follower].unavailability(), None);
+}
+
+#[test]
+fn stall_keeps_its_first_reason_until_entry_is_applied() {
+    let mut cluster = start_cluster();
+    let leader = cluster.leader();
+    let [follower, _] = followers(leader);
+    cluster.stalled_disks.push(follower);
+    cluster.stalled_appliers.insert(follower, Vec::new());
+    propose_each_tick(&mut cluster, leader, 13);
+
+    cluster.feed(follower, RaftInput::Persisted(cluster.last_stalled_writes[&follower]));
+    cluster.run_ticks(1);
+    assert_eq!(cluster.members[&follower].unavailability(), Some(Unavailability::Disk));
+}
+
+#[test]
+fn reads_queue_no_further_messages_behind_stalled_disk() {
+    let mut cluster = start_cluster();
+    let leader = cluster.leader();
+    let [follower, _] = followers(leader);
+    cluster.stalled_disks.push(follower);
+    propose_each_tick(&mut cluster, leader, 13);
+    cluster.run_ticks(2);
+
+    let message_count = cluster.stalled_message_count;
+    for ctx in 1..=1_000 {
+        cluster.feed(leader, RaftInput::ReadIndex(ctx));
+        cluster.run_ticks(1);
+    }
+    assert_eq!(cluster.stalled_message_count, message_count);
+}
+
+#[test]
 fn members_stay_available_when_all_disks_stall() {
     let mut cluster = start_cluster();
     let leader = cluster.leader();

@@ -55,5 +55,5 @@ async fn wait_for_lasting_stall(
 }
 
 fn is_stall(unavailability: &Option<Unavailability>) -> bool {
-    matches!(unavailability, Some(Unavailability::Disk | Unavailability::Applier))
+    unavailability.is_some_and(|reason| reason != Unavailability::NoLeader)
 }

@@ -136,6 +136,9 @@ const FAULTS: &[FaultCase] = &[
     }),
     ("member-down", "m3", |facts| last_member(facts).status = None),
     ("unavailable", "m3 has no leader", |facts| last_member_status(facts).leader = 0),
+    ("unavailable", "do not arrive", |facts| {
+        set_last_member_metrics(facts, "mainstay_unavailable{reason=\"replication\"} 1")
+    }),
     ("unavailable", "Its disk", |facts| {
         set_last_member_metrics(facts, "mainstay_unavailable{reason=\"disk\"} 1")
     }),

@@ -11,6 +11,12 @@ use crate::report::shell_quote;
 pub(super) fn check_unavailable_member(facts: &ClusterFacts) -> Option<Finding> {
     let leader = facts.find_member(InspectedMember::is_leader)?;
     facts.cluster.members.iter().find_map(|member| match reported_reason(member) {
+        Some("replication") => report_stall(
+            member,
+            "It hears from the leader, but committed entries do not arrive. It is waiting for a \
+             snapshot, or their link drops large packets.",
+            "etcdctl events; if no snapshot is being sent, check the MTU between their peer URLs",
+        ),
         Some("disk") => report_stall(
             member,
             "Its disk has not finished a write, so it cannot apply committed entries.",
