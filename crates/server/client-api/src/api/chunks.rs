@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use mainstay_connections::InFlightGuard;
 use mainstay_env_os::threads;
 use mainstay_grpc::Status;
 use tokio::sync::{Semaphore, mpsc};
@@ -47,6 +48,7 @@ pub(crate) struct ResponseChunks {
     remaining_bytes: usize,
     receiver: mpsc::Receiver<Result<Bytes, Status>>,
     _task: AbortOnDropHandle<()>,
+    in_flight: Option<InFlightGuard>,
 }
 
 impl ResponseChunks {
@@ -57,7 +59,13 @@ impl ResponseChunks {
     ) -> ResponseChunks {
         let (sender, receiver) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(threads::spawn_local(send_chunks(sender)));
-        ResponseChunks { remaining_bytes: total_bytes, receiver, _task: task }
+        ResponseChunks { remaining_bytes: total_bytes, receiver, _task: task, in_flight: None }
+    }
+
+    /// Counts the response as in flight until it is dropped. While the next chunk waits for the
+    /// disk, the client's pings would otherwise look like those of an idle connection.
+    pub(crate) fn count_in_flight(&mut self, guard: InFlightGuard) {
+        self.in_flight = Some(guard);
     }
 
     pub(crate) fn remaining_bytes(&self) -> usize {

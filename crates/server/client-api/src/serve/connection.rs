@@ -299,8 +299,10 @@ async fn handle_http2_request(
                 }
             };
 
-        if let ResponseBody::Stream(streaming_call) = response.body_mut() {
-            streaming_call.count_in_flight(in_flight_guard);
+        match response.body_mut() {
+            ResponseBody::Stream(streaming_call) => streaming_call.count_in_flight(in_flight_guard),
+            ResponseBody::Chunked(_, Some(chunks)) => chunks.count_in_flight(in_flight_guard),
+            _ => {}
         }
         // A rejected call gets a trailers-only response, which has its status in the headers.
         if grants_trust_on_success && !response.headers().contains_key("grpc-status") {
