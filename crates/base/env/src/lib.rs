@@ -135,7 +135,8 @@ pub trait File: Send + Sync {
     /// Reads up to `buf.len()` bytes at `offset`. Returns fewer only at the end of the file.
     ///
     /// # Errors
-    /// Returns any I/O error. Reaching the end of the file is not an error.
+    /// Returns any I/O error. Reaching the end of the file is not an error. A thread that must not
+    /// wait for the disk gets `WouldBlock` instead of waiting.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
 
     /// Reads exactly `buf.len()` bytes at `offset`.
@@ -198,8 +199,11 @@ pub trait File: Send + Sync {
     /// next sync. Later writes to it then change no metadata of the file system.
     fn initialize_blocks(&self, _offset: u64, _len: u64) {}
 
-    /// Hints that the kernel should start reading this range into the page cache.
-    fn prefetch(&self, _offset: u64, _len: u64) {}
+    /// Hints that the kernel should start reading this range into the page cache. Returns
+    /// `false` if the hint was not given, because the calling thread must not wait for the disk.
+    fn prefetch(&self, _offset: u64, _len: u64) -> bool {
+        true
+    }
 
     /// Hints that this file has lost its name `path`. When it is closed, its blocks are then freed
     /// as by [`Disk::remove_in_background`].

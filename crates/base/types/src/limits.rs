@@ -254,6 +254,8 @@ const _: () = assert!(SNAPSHOT_BLOB_BYTES.is_multiple_of(512));
 pub const WATCH_CATCHUP_WATCHERS_MAX: usize = 512;
 /// Maximum bytes of events per history read, which its last revision may overshoot (Mainstay).
 pub const WATCH_CATCHUP_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of threads that wait for the disk on behalf of clients' reads (Mainstay).
+pub const DISK_READS_MAX: usize = 16;
 /// Maximum number of concurrent history reads (Mainstay).
 pub const WATCH_HISTORY_READS_MAX: usize = 4;
 /// Maximum number of recent revisions that the watch hub caches while a watcher lags (Mainstay).

@@ -9,9 +9,12 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
-use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, statfs, statvfs};
+use rustix::fs::{
+    Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_setfl, statfs, statvfs,
+};
 use rustix::io::Errno;
 
+use crate::cached_reads::{may_wait_for_disk, read_cached, supports_cached_reads};
 use crate::owner::{FILE_MODE, create_private_directory, inherit_owner};
 use crate::{gradual_truncate, lock};
 
@@ -33,6 +36,7 @@ pub struct OsDisk;
 pub struct OsFile {
     file: fs::File,
     is_locked: AtomicBool,
+    supports_cached_reads: OnceLock<bool>,
     /// See [`File::free_after_close`].
     former_path: OnceLock<PathBuf>,
 }
@@ -54,7 +58,23 @@ impl Drop for OsFile {
 
 impl OsFile {
     pub(crate) fn new(file: fs::File) -> OsFile {
-        OsFile { file, is_locked: AtomicBool::new(false), former_path: OnceLock::new() }
+        OsFile {
+            file,
+            is_locked: AtomicBool::new(false),
+            supports_cached_reads: OnceLock::new(),
+            former_path: OnceLock::new(),
+        }
+    }
+
+    /// Reads like `pread`, but from the page cache only if the calling thread must not wait.
+    fn read_once(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let is_cache_only = !may_wait_for_disk()
+            && *self.supports_cached_reads.get_or_init(|| supports_cached_reads(&self.file));
+        if is_cache_only {
+            read_cached(&self.file, offset, buf)
+        } else {
+            self.file.read_at(buf, offset)
+        }
     }
 }
 
@@ -83,6 +103,9 @@ impl Disk for OsDisk {
         if matches!(mode, OpenMode::CreateNew) {
             inherit_owner(&file);
         }
+        // Updating the access time would make even a cached read wait for the file system's
+        // journal. Only the file's owner may turn that off.
+        let _ = fcntl_setfl(&file, OFlags::NOATIME);
         Ok(Box::new(OsFile::new(file)))
     }
 
@@ -160,7 +183,7 @@ impl File for OsFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let mut bytes_read = 0;
         while bytes_read < buf.len() {
-            match self.file.read_at(&mut buf[bytes_read..], offset + bytes_read as u64) {
+            match self.read_once(offset + bytes_read as u64, &mut buf[bytes_read..]) {
                 Ok(0) => break,
                 Ok(count) => bytes_read += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -251,7 +274,12 @@ impl File for OsFile {
         }
     }
 
-    fn prefetch(&self, offset: u64, len: u64) {
+    fn prefetch(&self, offset: u64, len: u64) -> bool {
+        // The hint waits when the device's queue is full.
+        if !may_wait_for_disk() {
+            return false;
+        }
+
         // Linux shortens each hint to the device's largest request or its readahead, so repeat it
         // for the rest. Pages that are already being read are skipped.
         let end = offset + len;
@@ -259,6 +287,7 @@ impl File for OsFile {
             let len = std::num::NonZeroU64::new(end - start);
             let _ = fadvise(&self.file, start, len, Advice::WillNeed);
         }
+        true
     }
 
     fn free_after_close(&self, path: &Path) {

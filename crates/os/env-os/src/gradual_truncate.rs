@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::FairMutex;
 use tokio::sync::Semaphore;
 
-use crate::threads;
+use crate::{may_wait_for_disk, threads};
 
 /// Number of bytes that are freed in one step.
 const STEP_BYTES: u64 = 4 << 20;
@@ -21,7 +21,7 @@ const STEP_BYTES: u64 = 4 << 20;
 /// it.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Maximum number of files in progress, each with a thread and a descriptor. Further files are
-/// freed in one step.
+/// freed in one step, unless the caller must not wait for that.
 const FILES_MAX: usize = 32;
 /// How many times to check whether all other handles to a removed file have been closed.
 const CLOSE_CHECKS: usize = 10;
@@ -34,7 +34,10 @@ static STEP_LOCK: FairMutex<()> = FairMutex::new(());
 /// file system frees them when the file is closed.
 pub(crate) fn enqueue(file: File, path: &Path) {
     let Some(dir) = path.parent().map(Path::to_owned) else { return };
-    let Ok(permit) = FILE_PERMITS.try_acquire() else { return };
+    let permit = FILE_PERMITS.try_acquire();
+    if permit.is_err() && may_wait_for_disk() {
+        return;
+    }
     let _ = threads::spawn("free", move || {
         let _ = truncate_gradually(&file, &dir);
         drop(permit);

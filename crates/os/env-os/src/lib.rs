@@ -7,6 +7,7 @@
 //! in etcd. The crate contains no unsafe code, and must not know about Raft or storage formats.
 
 mod blocking;
+mod cached_reads;
 mod clock;
 mod descriptors;
 mod disk;
@@ -26,6 +27,7 @@ pub mod threads;
 mod yield_to_io;
 
 pub use blocking::BlockingStream;
+pub use cached_reads::{may_wait_for_disk, never_wait_for_disk, prepare_cached_reads};
 pub use clock::OsClock;
 pub use descriptors::{count_open_descriptors, descriptor_limit, spawn_child};
 pub use disk::{OsDisk, OsFile, sync_directory, sync_directory_if_supported};

@@ -4,7 +4,8 @@
 //! with an [`Authorized`] request (see `authz.rs`), and it converts errors to a gRPC [`Status`].
 //!
 //! A *view* is an immutable snapshot of the key-value store at one revision. The *read pool* is the
-//! thread pool for reads that would block a shard for too long.
+//! thread pool for reads that would block a shard for too long. Neither waits for the disk: a
+//! read that fails on one of them is repeated on a *disk thread*.
 
 mod auth;
 mod cluster;
@@ -16,9 +17,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::deferred::{DeferredReads, ResponseEncoder};
 use mainstay_apply::quota::Quota;
-use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthStore, classify};
+use mainstay_apply::{ApplyError, ApplyReply, AuthError, AuthInfo, AuthStore, classify};
 use mainstay_backend::bolt::{self, ExportedDbFile};
-use mainstay_env_os::threads;
+use mainstay_env_os::{may_wait_for_disk, threads};
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
 use mainstay_member_runtime::{
@@ -150,7 +151,29 @@ pub struct LocalMember {
 pub(crate) enum KeyReadError {
     /// A snapshot is being installed. Try again after [`LocalMember::wait_for_view`].
     NoView,
+    /// The current thread must not wait for the disk. Try again on a disk thread.
+    NeedsDisk,
     Failed(Status),
+}
+
+impl From<ApplyError> for KeyReadError {
+    fn from(error: ApplyError) -> KeyReadError {
+        if matches!(error, ApplyError::Storage(_)) && !may_wait_for_disk() {
+            KeyReadError::NeedsDisk
+        } else {
+            KeyReadError::Failed(error.into_status())
+        }
+    }
+}
+
+impl From<MvccError> for KeyReadError {
+    fn from(error: MvccError) -> KeyReadError {
+        if error.is_read_failure() && !may_wait_for_disk() {
+            KeyReadError::NeedsDisk
+        } else {
+            KeyReadError::Failed(error.into_status())
+        }
+    }
 }
 
 impl From<Status> for KeyReadError {
@@ -463,7 +486,7 @@ impl LocalMember {
         self.handle.wait_for_log_sync().await.map_err(IntoStatus::into_status)
     }
 
-    /// Reads a range from the newest view. Blocks the thread on disk I/O.
+    /// Reads a range from the newest view.
     ///
     /// # Errors
     /// Fails if the revision is compacted or in the future, on a disk error, or if users or roles
@@ -472,7 +495,7 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<RangeReply, KeyReadError> {
-        let reply = self.view_for_read()?.range(request).map_err(IntoStatus::into_status)?;
+        let reply = self.view_for_read()?.range(request)?;
         self.recheck(request)?;
         Ok(reply)
     }
@@ -482,8 +505,7 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<(pb::RangeResponse, DeferredReads), KeyReadError> {
-        let reply = classify::execute_range(self.view_for_read()?, request)
-            .map_err(IntoStatus::into_status)?;
+        let reply = classify::execute_range(self.view_for_read()?, request)?;
         self.recheck(request)?;
         Ok(reply)
     }
@@ -506,8 +528,7 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<(RangeReply, RangeChunks), KeyReadError> {
-        let chunked_range =
-            RangeChunks::plan(self.view_for_read()?, request).map_err(IntoStatus::into_status)?;
+        let chunked_range = RangeChunks::plan(self.view_for_read()?, request)?;
         self.recheck(request)?;
         Ok(chunked_range)
     }
@@ -536,8 +557,7 @@ impl LocalMember {
         &self,
         request: &Authorized<pb::TxnRequest>,
     ) -> Result<(pb::TxnResponse, DeferredReads), KeyReadError> {
-        let reply = classify::execute_read_only_txn(self.view_for_read()?, request)
-            .map_err(IntoStatus::into_status)?;
+        let reply = classify::execute_read_only_txn(self.view_for_read()?, request)?;
         self.recheck(request)?;
         Ok(reply)
     }
@@ -559,6 +579,15 @@ impl LocalMember {
     ) -> Result<T, Status> {
         let member = self.clone();
         self.handle.run_on_read_pool(move || work(&member)).await.map_err(IntoStatus::into_status)
+    }
+
+    /// Runs `work` on a thread that may wait for the disk.
+    pub(crate) async fn run_on_disk_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let member = self.clone();
+        self.handle.run_on_disk_thread(move || work(&member)).await.map_err(IntoStatus::into_status)
     }
 
     /// Runs a short job on the read pool, ahead of all queued jobs. The caller must limit the
@@ -721,7 +750,7 @@ impl LocalMember {
         let hash_backend = |member: &Self| {
             mainstay_backend::hash_buckets(member.handle.backend().snapshot().reader())
         };
-        self.run_on_read_pool(hash_backend).await?.map_err(IntoStatus::into_status)
+        self.run_on_disk_thread(hash_backend).await?.map_err(IntoStatus::into_status)
     }
 
     /// Returns the hash of the key space at a revision. 0 means the newest.
@@ -733,7 +762,7 @@ impl LocalMember {
         self.handle.wait_for_compaction_hash(revision).await;
         self.wait_for_view().await;
 
-        self.run_on_read_pool(move |member| {
+        self.run_on_disk_thread(move |member| {
             let view = member.view()?;
             let kv_hash = member.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
             Ok(HashKvCallResult {

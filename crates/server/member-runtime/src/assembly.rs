@@ -72,6 +72,7 @@ pub enum PartName {
     Committer,
     Watch,
     WatchRead,
+    WatchDisk,
     CompactHash,
     Index,
     Consensus,
@@ -87,6 +88,7 @@ impl PartName {
             PartName::Committer => "committer",
             PartName::Watch => "watch",
             PartName::WatchRead => "watch-read",
+            PartName::WatchDisk => "watch-disk",
             PartName::CompactHash => "compact-hash",
             PartName::Index => "index",
             PartName::Consensus => "consensus",
@@ -150,7 +152,7 @@ impl AssembledMember {
             hooks: Arc::clone(&hooks),
             memory: Arc::clone(&options.memory),
         };
-        let (watch, watch_loop, history_reader) = watch::new(watch_deps);
+        let (watch, watch_loop, [history_reader, disk_history_reader]) = watch::new(watch_deps);
 
         let log_storage = LogStorage {
             disk: disk.clone(),
@@ -212,6 +214,7 @@ impl AssembledMember {
             (PartName::Committer, Box::new(new_committer(&shared).into_loop(commit_queue))),
             (PartName::Watch, Box::new(watch_loop)),
             (PartName::WatchRead, Box::new(history_reader)),
+            (PartName::WatchDisk, Box::new(disk_history_reader)),
             (PartName::CompactHash, Box::new(hasher)),
         ];
         AssembledMember::add_remaining_parts(

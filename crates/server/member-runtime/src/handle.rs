@@ -482,7 +482,7 @@ impl MemberHandle {
 
     /// Returns the hash of the key space up to `revision`, where 0 means the newest. The hash of a
     /// compacted revision was stored before its rows were deleted (upstream's `HashByRev`). Reads
-    /// the whole history, so call it on the read pool, after [`Self::wait_for_compaction_hash`].
+    /// the whole history, so call it on a disk thread, after [`Self::wait_for_compaction_hash`].
     ///
     /// # Errors
     /// Fails if `revision` is compacted or in the future, or if reading from disk fails.
@@ -524,7 +524,8 @@ impl MemberHandle {
         self.stats().process_pauses.total(self.shared.clock.now())
     }
 
-    /// Runs `work` on the read pool, so that disk reads and long scans do not block other clients.
+    /// Runs `work` on the read pool, so that a long scan does not block other clients. Reads of
+    /// the database fail there unless they are cached.
     ///
     /// # Errors
     /// Returns `Stopped` if the pool has shut down.
@@ -535,6 +536,17 @@ impl MemberHandle {
         let (job, reply_receiver) = cancellable_job(work);
         self.shared.read_pool.run(job).await?;
         reply_receiver.await.map_err(|_| RequestError::Stopped)
+    }
+
+    /// Runs `work` on a thread that may wait for the disk. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// Returns `Stopped` if that runtime is shutting down.
+    pub async fn run_on_disk_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        self.shared.read_pool.run_on_disk_thread(work).await
     }
 
     /// Runs a short job on the read pool, ahead of all queued jobs.

@@ -263,6 +263,9 @@ fn spawn_part_thread(
     let clock = Arc::clone(&shared.clock);
     let watched_threads = Arc::clone(&shared.watched_threads);
     spawn(name.thread_name(), move || {
+        if matches!(name, PartName::Watch | PartName::WatchRead) {
+            mainstay_env_os::never_wait_for_disk();
+        }
         let activity = match name {
             // The watchdog ignores these threads. They read the whole store or index in one
             // step, which may take a long time, and no request waits for them.

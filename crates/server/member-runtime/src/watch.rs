@@ -33,9 +33,9 @@ use mainstay_types::limits::{
     SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX, WATCHER_BYTES,
 };
 use mainstay_watch::{
-    CreateWatcher, EventBatch, HistoryChunk, HistoryError, HistoryRead, HistoryReadId, PrevKvError,
-    WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody, WatchStreamId,
-    WatcherState,
+    CreateWatcher, EventBatch, HistoryChunk, HistoryError, HistoryRead, HistoryReadId,
+    NeedsHistory, WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody,
+    WatchStreamId, WatcherState,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -202,7 +202,7 @@ struct StoreNotices {
 
 /// Creates the watch handle and both watch threads' [`Part`]s, which run until
 /// [`WatchHandle::stop`] is called.
-pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReader) {
+pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, [WatchHistoryReader; 2]) {
     let WatchDeps { history, clock, stats, progress_interval, seed, hooks, memory } = deps;
     // The senders keep both queues bounded: batches, commands and reads each have their own limit.
     let (inputs, input_queue) = bounded(usize::MAX);
@@ -246,14 +246,17 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReade
     };
 
     let handle = WatchHandle { inner: Arc::new(inner) };
-    let history_reader = WatchHistoryReader {
-        history,
-        reads: read_queue,
+    let new_reader = |reads, disk_reads| WatchHistoryReader {
+        history: Arc::clone(&history),
+        reads,
+        disk_reads,
         waiting_jobs: Vec::new(),
-        clock,
+        clock: Arc::clone(&clock),
         watch_handle: handle.clone(),
     };
-    (handle, WatchLoop { worker, inputs: input_queue }, history_reader)
+    let (disk_reads, disk_read_queue) = bounded(usize::MAX);
+    let readers = [new_reader(read_queue, Some(disk_reads)), new_reader(disk_read_queue, None)];
+    (handle, WatchLoop { worker, inputs: input_queue }, readers)
 }
 
 impl WatchHandle {
@@ -523,8 +526,9 @@ impl WatchHost for HubHost {
         }
     }
 
-    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError> {
-        Ok(self.history.load_view()?.read_kv_at(key, revision)?)
+    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, NeedsHistory> {
+        let prev_kv = self.history.load_view().and_then(|view| view.read_kv_at(key, revision));
+        prev_kv.map_err(|_| NeedsHistory)
     }
 
     fn start_history_read(&mut self, read: HistoryRead) {
@@ -551,10 +555,13 @@ struct HistoryJob {
     memory_factor: usize,
 }
 
-/// The [`Part`] that reads old revisions for unsynced watchers, on its own thread.
+/// The [`Part`] that reads old revisions for unsynced watchers, on its own thread. One reader uses
+/// only the page cache, and a second one waits for the disk.
 pub(crate) struct WatchHistoryReader {
     history: Arc<dyn HistorySource>,
     reads: Receiver<HistoryJob>,
+    /// The queue of the second reader, or `None` if this is the second.
+    disk_reads: Option<Sender<HistoryJob>>,
     /// Reads of large revisions that are waiting for memory.
     waiting_jobs: Vec<(HistoryJob, PendingReservation)>,
     clock: Arc<dyn Clock>,
@@ -582,7 +589,13 @@ impl WatchHistoryReader {
                 Err(MvccError::Compacted) => {
                     break Err(HistoryError::Compacted(self.history.compact_revision()));
                 }
-                Err(error) => break Err(HistoryError::Failed(error.to_string())),
+                Err(error) => match &self.disk_reads {
+                    Some(disk_reads) if error.is_read_failure() => {
+                        self.watch_handle.send(WatchInput::HistoryWaiting(job.read.id));
+                        return disk_reads.force_send(job);
+                    }
+                    _ => break Err(HistoryError::Failed(error.to_string())),
+                },
             };
 
             budget.budget().measure();

@@ -38,6 +38,7 @@ impl TransportThread {
         let (stop_sender, mut stop_receiver) = oneshot::channel();
 
         let join_handle = threads::spawn(name, move || {
+            mainstay_env_os::never_wait_for_disk();
             let local_set = LocalSet::new();
             local_set.block_on(&runtime, async {
                 loop {

@@ -159,7 +159,8 @@ impl ResponseEncoder {
     /// the fields that follow the pairs of a `RangeResponse` form a chunk of their own.
     ///
     /// # Errors
-    /// Fails if a row is damaged or cannot be read.
+    /// The chunk also ends before a row that is damaged or cannot be read. If it would be empty, the
+    /// call fails and may be repeated.
     pub fn encode_chunk(
         &mut self,
         out: &mut BytesMut,
@@ -174,7 +175,11 @@ impl ResponseEncoder {
                 Some(Segment::Encoded(bytes)) => out.put_slice(bytes),
                 Some(Segment::Pairs { field, chunks }) => {
                     let missing_bytes = target_bytes - (out.len() - start);
-                    for kv in chunks.read(missing_bytes.min(LARGE_RESPONSE_BYTES))? {
+                    let kvs = match chunks.read(missing_bytes.min(LARGE_RESPONSE_BYTES)) {
+                        Err(_) if out.len() > start => break,
+                        result => result?,
+                    };
+                    for kv in kvs {
                         encode_length_prefix(out, *field, kv.len());
                         out.put_slice(&kv);
                         self.remaining_keys -= 1;

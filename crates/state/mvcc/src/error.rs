@@ -26,3 +26,10 @@ pub enum MvccError {
         problem: &'static str,
     },
 }
+
+impl MvccError {
+    /// Returns whether the database's file could not be read.
+    pub fn is_read_failure(&self) -> bool {
+        matches!(self, MvccError::Backend(_))
+    }
+}

@@ -119,22 +119,22 @@ impl RangeChunks {
     /// ends as soon as it reaches `bytes_max` bytes.
     ///
     /// # Errors
-    /// Fails if a row is damaged or cannot be read.
+    /// Fails if a row is damaged or cannot be read. The next call then returns the same keys.
     pub fn read(&mut self, bytes_max: usize) -> Result<Vec<Bytes>, MvccError> {
         let keys_max = self.remaining_keys.min(RANGE_CHUNK_KEYS_MAX);
         let mut chunk_keys = Vec::new();
         let mut chunk_bytes = 0;
+        let mut next_key = None;
 
-        if let Some(sorted_keys) = &mut self.sorted_keys {
-            for key in sorted_keys.take(keys_max) {
+        if let Some(sorted_keys) = &self.sorted_keys {
+            for key in sorted_keys.as_slice().iter().take(keys_max) {
                 chunk_bytes += key.field_len;
-                chunk_keys.push(key);
+                chunk_keys.push(key.clone());
                 if chunk_bytes >= bytes_max {
                     break;
                 }
             }
         } else {
-            let mut next_key = None;
             self.query.try_walk_matches(&self.view.index, &mut |key, put| {
                 if chunk_keys.len() == keys_max || chunk_bytes >= bytes_max.max(1) {
                     next_key = Some(Bytes::copy_from_slice(key));
@@ -145,14 +145,16 @@ impl RangeChunks {
                 chunk_keys.push(key);
                 Ok(WalkStep::Continue)
             })?;
-            match next_key {
-                Some(next_key) => self.query.advance_to(next_key),
-                None => self.remaining_keys = chunk_keys.len(),
-            }
         }
+        let key_values = self.query.read_key_values(&*self.view, &chunk_keys)?;
 
+        match (&mut self.sorted_keys, next_key) {
+            (Some(sorted_keys), _) => sorted_keys.take(chunk_keys.len()).for_each(drop),
+            (None, Some(next_key)) => self.query.advance_to(next_key),
+            (None, None) => self.remaining_keys = chunk_keys.len(),
+        }
         self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk_bytes);
         self.remaining_keys -= chunk_keys.len();
-        self.query.read_key_values(&*self.view, &chunk_keys)
+        Ok(key_values)
     }
 }

@@ -116,22 +116,18 @@ pub(crate) struct SharedEventBatch {
     encoded_with_prev: Vec<Option<Bytes>>,
     /// Memory used by the batch and by the previous values that were read for it.
     bytes: usize,
+    /// Whether the host has failed to read a previous value.
+    pub(crate) needs_history: bool,
 }
 
-/// A failure to read a key's previous value. The hub only forwards the message to the watcher.
-pub type PrevKvError = Box<dyn std::error::Error + Send + Sync>;
-
-/// The reason why the hub cannot encode an event with its previous value.
+/// The previous value of an event is not at hand. Its watchers must read the event from history,
+/// where the host can wait for the disk and for memory without delaying other watchers.
 #[derive(Debug)]
-pub(crate) enum EncodeFailure {
-    Unreadable(PrevKvError),
-    /// The batch has outgrown the cache of recent batches. Its watchers must read it from history,
-    /// where the host can wait for the disk and for memory without delaying other watchers.
-    BatchTooLarge,
-}
+pub struct NeedsHistory;
 
 /// A callback that reads the encoded `KeyValue` of a key at a revision.
-pub(crate) type PrevKvReader<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PrevKvError> + 'p;
+pub(crate) type PrevKvReader<'p> =
+    dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, NeedsHistory> + 'p;
 
 impl SharedEventBatch {
     /// Wraps a newly published batch, whose previous values are read on demand.
@@ -143,6 +139,7 @@ impl SharedEventBatch {
             encoded_without_prev: Vec::new(),
             encoded_with_prev: Vec::new(),
             bytes,
+            needs_history: false,
         }
     }
 
@@ -162,7 +159,7 @@ impl SharedEventBatch {
         event_index: usize,
         needs_prev_kv: bool,
         read_prev_kv: &mut PrevKvReader<'_>,
-    ) -> Result<Bytes, EncodeFailure> {
+    ) -> Result<Bytes, NeedsHistory> {
         let cache = if needs_prev_kv {
             &mut self.encoded_with_prev
         } else {
@@ -180,11 +177,11 @@ impl SharedEventBatch {
             None
         } else if event.prev_kv.is_some() || self.has_all_prev_kvs {
             event.prev_kv.clone()
-        } else if self.bytes > WATCH_RECENT_BYTES_MAX {
-            return Err(EncodeFailure::BatchTooLarge);
+        } else if self.needs_history || self.bytes > WATCH_RECENT_BYTES_MAX {
+            return Err(NeedsHistory);
         } else {
             let prev_kv = read_prev_kv(&event.key, self.batch.revision - 1)
-                .map_err(EncodeFailure::Unreadable)?;
+                .inspect_err(|_| self.needs_history = true)?;
             self.bytes += prev_kv.as_ref().map_or(0, Bytes::len);
             prev_kv
         };

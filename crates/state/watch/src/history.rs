@@ -15,7 +15,7 @@ use mainstay_types::limits::{
     WATCH_HISTORY_READS_MAX,
 };
 
-use crate::event::{EncodeFailure, EventBatch, EventKind, SharedEventBatch};
+use crate::event::{EventBatch, EventKind, NeedsHistory, SharedEventBatch};
 use crate::hub::{
     EncodedEventCache, EventSelection, WatchHost, WatchHub, WatchStreamId, WatcherPhase,
 };
@@ -138,7 +138,7 @@ struct WaitingWatcher {
 struct PendingRead {
     waiters: Vec<WaitingWatcher>,
     is_divisible: bool,
-    is_waiting_for_memory: bool,
+    is_waiting: bool,
 }
 
 /// The hub's bookkeeping for bringing lagging watchers up to date.
@@ -173,10 +173,10 @@ impl WatchHub {
         true
     }
 
-    /// Records that a read has to wait for memory, so that another one can start meanwhile.
+    /// Records that a read has to wait for memory or the disk, so that another one can start meanwhile.
     pub fn on_history_read_waiting(&mut self, id: HistoryReadId) {
         if let Some(read) = self.catch_up.pending_reads.get_mut(&id) {
-            read.is_waiting_for_memory = true;
+            read.is_waiting = true;
         }
     }
 
@@ -235,7 +235,7 @@ impl WatchHub {
     fn choose_start_revision(&self) -> Option<i64> {
         // If no further history read may start, serve only watchers whose revisions are in memory.
         let reads = self.catch_up.pending_reads.values();
-        let running_count = reads.filter(|read| !read.is_waiting_for_memory).count();
+        let running_count = reads.filter(|read| !read.is_waiting).count();
         let min_revision = if running_count < WATCH_HISTORY_READS_MAX {
             i64::MIN
         } else {
@@ -327,11 +327,8 @@ impl WatchHub {
             .iter()
             .map(|&slot| WaitingWatcher { slot, serial: self.watcher(slot).serial })
             .collect();
-        let pending_read = PendingRead {
-            waiters,
-            is_divisible: read.is_divisible(),
-            is_waiting_for_memory: false,
-        };
+        let pending_read =
+            PendingRead { waiters, is_divisible: read.is_divisible(), is_waiting: false };
         self.catch_up.pending_reads.insert(id, pending_read);
         host.start_history_read(read);
     }
@@ -382,16 +379,8 @@ impl WatchHub {
                 ) {
                     Ok(Some(events)) => events,
                     Ok(None) => continue,
-                    Err(EncodeFailure::BatchTooLarge) => {
+                    Err(NeedsHistory) => {
                         self.assign_watcher_phase(slot, host);
-                        continue;
-                    }
-                    Err(EncodeFailure::Unreadable(error)) => {
-                        self.cancel_watcher(
-                            slot,
-                            WatchResponseBody::Failed(error.to_string().into()),
-                            host,
-                        );
                         continue;
                     }
                 };

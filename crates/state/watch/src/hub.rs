@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_types::KeyRange;
 
-use crate::event::{EncodeFailure, EventBatch, EventKind, PrevKvError, SharedEventBatch};
+use crate::event::{EventBatch, EventKind, NeedsHistory, SharedEventBatch};
 use crate::history::{CatchUpState, HistoryRead, HistoryReadId};
 use crate::index::{EventPosition, EventPositions, GroupPosition, WatcherIndex};
 use crate::pacing::{NewWatcher, StartPacer};
@@ -45,9 +45,9 @@ pub trait WatchHost {
     /// exist or the revision is compacted. Only called when a watcher needs the value.
     ///
     /// # Errors
-    /// Fails if the value cannot be read. The watchers that need it are canceled with the error
-    /// message, because an event without its previous value would look like a creation.
-    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError>;
+    /// Fails if the value cannot be read, or only by waiting for the disk. The watchers that need
+    /// it fall back to a history read, which reports any error.
+    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, NeedsHistory>;
 
     /// Starts a history read. The caller passes its result to [`WatchHub::complete_history_read`].
     fn start_history_read(&mut self, read: HistoryRead);
@@ -620,13 +620,8 @@ impl WatchHub {
             {
                 Ok(Some(events)) => events,
                 Ok(None) => continue,
-                Err(EncodeFailure::BatchTooLarge) => {
+                Err(NeedsHistory) => {
                     self.start_lagging(slot, revision, host);
-                    continue;
-                }
-                Err(EncodeFailure::Unreadable(error)) => {
-                    let body = WatchResponseBody::Failed(error.to_string().into());
-                    self.cancel_watcher(slot, body, host);
                     continue;
                 }
             };
@@ -878,7 +873,7 @@ impl EncodedEventCache {
         matching_events: &EventPositions,
         batches: &mut [SharedEventBatch],
         host: &mut dyn WatchHost,
-    ) -> Result<Option<SelectedEvents>, EncodeFailure> {
+    ) -> Result<Option<SelectedEvents>, NeedsHistory> {
         if let Some((_, events)) = self.entries.iter().rev().find(|(key, _)| *key == selection) {
             return Ok(events.clone());
         }

@@ -35,7 +35,7 @@
 //! #   fn force_send(&mut self, _: WatchStreamId, response: WatchReply) {
 //! #       self.0.push(response);
 //! #   }
-//! #   fn read_prev_kv(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PrevKvError> {
+//! #   fn read_prev_kv(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, NeedsHistory> {
 //! #       Ok(None)
 //! #   }
 //! #   fn start_history_read(&mut self, _: HistoryRead) {}
@@ -74,7 +74,7 @@ mod recent;
 mod response;
 mod tail;
 
-pub use event::{EventBatch, EventKind, PrevKvError, WatchEvent};
+pub use event::{EventBatch, EventKind, NeedsHistory, WatchEvent};
 pub use history::{EventDemand, HistoryChunk, HistoryError, HistoryRead, HistoryReadId};
 pub use hub::{
     CreateWatcher, WatchCounts, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchStreamId,

@@ -34,6 +34,9 @@ impl RecentBatches {
                 "revisions are consecutive"
             );
         }
+        if shared_batch.needs_history {
+            return self.clear();
+        }
         self.bytes += shared_batch.memory_bytes();
         self.batches.push_back(shared_batch);
         self.evict_excess_batches();
@@ -86,6 +89,14 @@ impl RecentBatches {
         serve(&mut batches[..batch_count], host);
         self.bytes +=
             batches[..batch_count].iter().map(SharedEventBatch::memory_bytes).sum::<usize>();
+
+        // Otherwise, the watchers that could not be served would come back for the same batch.
+        if let Some(position) = batches[..batch_count].iter().rposition(|batch| batch.needs_history)
+        {
+            for evicted_batch in self.batches.drain(..=first_index + position) {
+                self.bytes -= evicted_batch.memory_bytes();
+            }
+        }
         self.evict_excess_batches();
     }
 }

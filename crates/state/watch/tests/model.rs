@@ -18,7 +18,7 @@ use mainstay_types::KeyRange;
 use mainstay_types::SplitMix64;
 use mainstay_watch::{
     CreateWatcher, EventBatch, EventDemand, EventKind, HistoryChunk, HistoryError, HistoryRead,
-    PrevKvError, WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchReply,
+    NeedsHistory, WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchReply,
     WatchResponseHeader, WatchStreamId,
 };
 
@@ -180,9 +180,13 @@ impl WatchHost for ModelHost {
         self.outboxes.get_mut(&stream).unwrap().queue.push_back(response);
     }
 
-    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError> {
+    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, NeedsHistory> {
         if revision < self.store.compact_revision {
             return Ok(None);
+        }
+        // Some values are not in the page cache.
+        if (revision as usize + key.len()).is_multiple_of(7) {
+            return Err(NeedsHistory);
         }
         Ok(self.store.value_at(key, revision).map(|kv| kv.encode_to_vec().into()))
     }

@@ -32,8 +32,9 @@ impl ColdRegions {
         for region in range.start / PREFETCH_REGION_BYTES..range.end.div_ceil(PREFETCH_REGION_BYTES)
         {
             let Some(is_cold) = self.is_cold.get(region as usize) else { break };
-            if is_cold.load(Ordering::Relaxed) {
-                file.prefetch(region * PREFETCH_REGION_BYTES, PREFETCH_REGION_BYTES);
+            if is_cold.load(Ordering::Relaxed)
+                && file.prefetch(region * PREFETCH_REGION_BYTES, PREFETCH_REGION_BYTES)
+            {
                 is_cold.store(false, Ordering::Relaxed);
                 was_cold = true;
             }

@@ -164,8 +164,8 @@ impl File for CountingFile {
         self.inner.try_lock(kind)
     }
 
-    fn prefetch(&self, offset: u64, len: u64) {
-        self.inner.prefetch(offset, len);
+    fn prefetch(&self, offset: u64, len: u64) -> bool {
+        self.inner.prefetch(offset, len)
     }
 
     fn drop_cache(&self, offset: u64, len: u64) {

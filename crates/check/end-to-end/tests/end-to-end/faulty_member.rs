@@ -1,6 +1,7 @@
 //! One member of three is isolated, hangs or goes silent, and clients hardly notice.
 
 mod audit_log;
+mod hung_volume;
 mod kubernetes;
 mod statuses;
 

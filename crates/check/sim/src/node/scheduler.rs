@@ -87,7 +87,9 @@ impl RunningNode {
             PartName::Committer | PartName::LogRead | PartName::CompactHash | PartName::Index => {
                 ctx.rng.below(20 * MS)
             }
-            PartName::WatchRead | PartName::Background => ctx.rng.below(500 * MS),
+            PartName::WatchRead | PartName::WatchDisk | PartName::Background => {
+                ctx.rng.below(500 * MS)
+            }
         }
     }
 

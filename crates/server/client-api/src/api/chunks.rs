@@ -23,8 +23,8 @@ pub(crate) struct BuildPermits {
     /// Permits for building one chunk. If chunks shared the permits in `responses`, each chunk
     /// could have to wait until an entire large response is built.
     pub(crate) chunks: Arc<Semaphore>,
-    /// The single permit for building an Insight report. Reports run on the background thread,
-    /// where a long queue of them would delay the reading of snapshots.
+    /// The single permit for building an Insight report. A report scans the whole key index, so
+    /// several would occupy all threads of the read pool.
     pub(crate) reports: Arc<Semaphore>,
 }
 

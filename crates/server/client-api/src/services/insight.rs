@@ -134,8 +134,12 @@ impl Services {
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, Status> {
-        let _permit = self.0.permits.reports.acquire().await;
-        self.member().run_on_background_thread(work).await
+        let permit = Arc::clone(&self.0.permits.reports).acquire_owned().await;
+        let work_with_permit = move |_: &LocalMember| {
+            let _permit = permit;
+            work()
+        };
+        self.member().run_on_read_pool(work_with_permit).await
     }
 
     async fn read_activity_history<R: Send + 'static>(

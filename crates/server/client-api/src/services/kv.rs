@@ -87,7 +87,7 @@ impl Services {
                     self.record_range(start, false);
                     return Err(status);
                 }
-                Err(KeyReadError::NoView) => {}
+                Err(KeyReadError::NoView | KeyReadError::NeedsDisk) => {}
             }
         }
 

@@ -29,6 +29,8 @@ use crate::local_member::{KeyReadError, LocalMember};
 pub(super) enum BuildError {
     /// The work is too slow for the current thread, or needs a permit.
     NeedsThread,
+    /// The current thread must not wait for the disk.
+    NeedsDisk,
     /// The build needs this many bytes in total.
     NeedsMemory(usize),
     /// A snapshot is being installed.
@@ -46,6 +48,7 @@ impl From<KeyReadError> for BuildError {
     fn from(error: KeyReadError) -> BuildError {
         match error {
             KeyReadError::NoView => BuildError::NeedsView,
+            KeyReadError::NeedsDisk => BuildError::NeedsDisk,
             KeyReadError::Failed(status) => BuildError::Failed(status),
         }
     }
@@ -53,7 +56,7 @@ impl From<KeyReadError> for BuildError {
 
 impl From<MvccError> for BuildError {
     fn from(error: MvccError) -> BuildError {
-        BuildError::Failed(error.into_status())
+        KeyReadError::from(error).into()
     }
 }
 
@@ -65,12 +68,20 @@ pub(super) struct BuiltResponse {
     pub(super) key_count: usize,
 }
 
+/// Where a build runs. It only ever moves down this list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BuildThread {
+    Shard,
+    ReadPool,
+    Disk,
+}
+
 /// The resources of a build.
 pub(super) struct ResponseBuild {
     protocol: Protocol,
     memory_budget: ClientBudget,
     reservation: Option<MemoryReservation>,
-    is_on_read_pool: bool,
+    thread: BuildThread,
     needs_permit: bool,
     permits: Arc<Semaphore>,
     permit: Option<OwnedSemaphorePermit>,
@@ -79,11 +90,16 @@ pub(super) struct ResponseBuild {
 impl ResponseBuild {
     /// Ensures that the build does not block a shard.
     pub(super) fn require_read_pool(&self) -> Result<(), BuildError> {
-        if self.is_on_read_pool { Ok(()) } else { Err(BuildError::NeedsThread) }
+        if self.thread == BuildThread::Shard { Err(BuildError::NeedsThread) } else { Ok(()) }
     }
 
     /// Ensures that the build is one of the few that may copy a large response.
     fn require_permit(&mut self) -> Result<(), BuildError> {
+        // A permit that waited for the disk would hold up the responses that are cached.
+        if self.thread == BuildThread::Disk {
+            return Ok(());
+        }
+
         self.needs_permit = true;
         self.require_read_pool()?;
         if self.permit.is_none() {
@@ -181,28 +197,33 @@ impl Services {
             protocol: call.protocol,
             memory_budget: call.client.memory_budget().clone(),
             reservation: None,
-            is_on_read_pool: false,
+            thread: BuildThread::Shard,
             needs_permit: false,
             permits: Arc::clone(&self.0.permits.responses),
             permit: None,
         };
 
         loop {
-            if build.needs_permit {
+            let thread = build.thread;
+            if build.needs_permit && thread == BuildThread::ReadPool {
                 build.permit = Arc::clone(&build.permits).acquire_owned().await.ok();
             }
 
             let result;
-            if build.is_on_read_pool {
+            if thread == BuildThread::Shard {
+                result = attempt(self.member(), &mut build);
+            } else {
                 // The job keeps running if the call is canceled, so it owns the resources.
                 let job = move |member: &LocalMember| {
                     let result = attempt(member, &mut build);
                     build.permit = None;
                     (result, attempt, build)
                 };
-                (result, attempt, build) = self.member().run_on_read_pool(job).await?;
-            } else {
-                result = attempt(self.member(), &mut build);
+                (result, attempt, build) = if thread == BuildThread::ReadPool {
+                    self.member().run_on_read_pool(job).await?
+                } else {
+                    self.member().run_on_disk_thread(job).await?
+                };
             }
 
             let reservation = build.reservation.take();
@@ -212,7 +233,8 @@ impl Services {
                     return Ok(response);
                 }
                 Err(BuildError::Failed(status)) => return Err(status),
-                Err(BuildError::NeedsThread) => build.is_on_read_pool = true,
+                Err(BuildError::NeedsThread) => build.thread = BuildThread::ReadPool,
+                Err(BuildError::NeedsDisk) => build.thread = BuildThread::Disk,
                 Err(BuildError::NeedsView) => {
                     // The installation may be waiting for this memory.
                     drop(reservation);

@@ -21,6 +21,7 @@ use mainstay_apply::deferred::ResponseEncoder;
 use mainstay_grpc::{Code, Status};
 use mainstay_limits::Limit;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
+use mainstay_mvcc::MvccError;
 use mainstay_types::limits::{
     LARGE_RESPONSE_BYTES, SMALL_RESERVATION_BYTES_MAX, STALL_SECONDS_MAX,
 };
@@ -62,7 +63,7 @@ impl ChunkedResponse {
         encoder_bytes: usize,
         memory_budget: &ClientBudget,
         protocol: Protocol,
-    ) -> Result<ChunkedResponse, Status> {
+    ) -> Result<ChunkedResponse, MvccError> {
         let mut reader = ChunkReader {
             encoder,
             encoder_reservation: memory_budget
@@ -111,10 +112,16 @@ impl ChunkedResponse {
             let permit = Arc::clone(permits).acquire_owned().await;
             let read_with_permit = move || {
                 let _permit = permit;
-                reader.read_next_chunk(remainder_reservation).map(|chunk| (chunk, reader))
+                (reader.read_next_chunk(remainder_reservation), reader)
             };
             // Run ahead of the queued jobs. Otherwise, every chunk would wait for all other reads.
-            (next_chunk, reader) = member.run_first_on_read_pool(read_with_permit).await??;
+            let mut result;
+            (result, reader) = member.run_first_on_read_pool(read_with_permit).await?;
+            if result.as_ref().is_err_and(MvccError::is_read_failure) {
+                let read_from_disk = move |_: &LocalMember| (reader.read_next_chunk(None), reader);
+                (result, reader) = member.run_on_disk_thread(read_from_disk).await?;
+            }
+            next_chunk = result.map_err(IntoStatus::into_status)?;
         }
     }
 }
@@ -139,7 +146,7 @@ impl ChunkReader {
     fn read_next_chunk(
         &mut self,
         remainder_reservation: Option<MemoryReservation>,
-    ) -> Result<Option<Bytes>, Status> {
+    ) -> Result<Option<Bytes>, MvccError> {
         if remainder_reservation.is_some() {
             return self
                 .read_chunk(self.encoder.remaining_bytes(), remainder_reservation)
@@ -163,10 +170,10 @@ impl ChunkReader {
         &mut self,
         target_bytes: usize,
         reservation: Option<MemoryReservation>,
-    ) -> Result<Bytes, Status> {
+    ) -> Result<Bytes, MvccError> {
         let capacity = self.encoder.remaining_bytes().min(target_bytes + target_bytes / 16);
         let mut chunk = BytesMut::with_capacity(capacity);
-        self.encoder.encode_chunk(&mut chunk, target_bytes).map_err(IntoStatus::into_status)?;
+        self.encoder.encode_chunk(&mut chunk, target_bytes)?;
 
         let mut reservation = reservation
             .unwrap_or_else(|| self.memory_budget.force_reserve(MemoryAccount::Responses, 0));

@@ -118,6 +118,8 @@ pub fn boot(
     seed: u64,
     hooks: &mut dyn BootHooks,
 ) -> Result<BootedMember, BootError> {
+    mainstay_env_os::prepare_cached_reads();
+
     // The WAL and the database keep using this disk while the member runs.
     let disk = &with_lock_check(Arc::clone(disk));
     let wal_path = options.wal_path();

@@ -32,6 +32,12 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
     let weak_shared = Arc::downgrade(shared);
     let reported_pages = Mutex::new(BTreeSet::new());
     shared.backend.set_damage_callback(Arc::new(move |error| {
+        // The report writes to the disk. A thread that must not do so has its failed reads repeated
+        // by one that may.
+        if !mainstay_env_os::may_wait_for_disk() {
+            return;
+        }
+
         let Some(shared) = weak_shared.upgrade() else { return };
         if let Error::Damaged { path, page, offset, reason } = error {
             let mut reported_pages = reported_pages.lock();

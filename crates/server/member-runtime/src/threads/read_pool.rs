@@ -1,11 +1,15 @@
-//! Thread pool for disk reads and long scans, so that client-serving threads never block.
+//! Threads for the work that would block a shard.
+//!
+//! The *read pool* runs long reads, but only from memory and the page cache. *Disk threads* wait for
+//! the disk, so however many reads they have, they delay none that needs no disk.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mainstay_env_os::{heap, threads};
+use mainstay_env_os::{heap, never_wait_for_disk, threads};
 use mainstay_sync::queue::{Receiver, RecvError, Sender, bounded};
+use mainstay_types::limits::DISK_READS_MAX;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -57,6 +61,7 @@ pub(crate) struct ReadPool {
     thread_count: usize,
     /// Feeds a separate thread, for long jobs that must not delay reads.
     background_queue: JobQueue,
+    disk_permits: Arc<Semaphore>,
 }
 
 /// A job queue that is bounded by a semaphore, so that callers can wait asynchronously.
@@ -93,10 +98,15 @@ pub(crate) struct ReadWorkers {
 impl ReadWorkers {
     /// Starts the threads. The caller joins the returned handles.
     pub(crate) fn start(self) -> std::io::Result<Vec<JoinHandle<()>>> {
-        let name = "read-background".to_owned();
-        let mut handles = vec![spawn_worker(name, self.background_receiver)?];
+        let background_receiver = self.background_receiver;
+        let mut handles =
+            vec![threads::spawn("read-background", move || run_jobs(&background_receiver))?];
         for n in 0..self.thread_count {
-            handles.push(spawn_worker(format!("read-{n}"), self.receiver.clone())?);
+            let receiver = self.receiver.clone();
+            handles.push(threads::spawn(&format!("read-{n}"), move || {
+                never_wait_for_disk();
+                run_jobs(&receiver);
+            })?);
         }
         Ok(handles)
     }
@@ -107,7 +117,8 @@ impl ReadPool {
     pub(crate) fn new(thread_count: usize) -> (ReadPool, ReadWorkers) {
         let (queue, receiver) = JobQueue::new();
         let (background_queue, background_receiver) = JobQueue::new();
-        let pool = ReadPool { queue, thread_count, background_queue };
+        let disk_permits = Arc::new(Semaphore::new(DISK_READS_MAX));
+        let pool = ReadPool { queue, thread_count, background_queue, disk_permits };
         let workers = ReadWorkers { thread_count, receiver, background_receiver };
         (pool, workers)
     }
@@ -128,6 +139,20 @@ impl ReadPool {
         self.background_queue.push(job).await
     }
 
+    /// Runs `work` on a disk thread, which the caller's runtime starts on demand.
+    pub(crate) async fn run_on_disk_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        // The thread owns the permit, because it keeps waiting if the caller is canceled.
+        let permit = Arc::clone(&self.disk_permits).acquire_owned().await;
+        let work_with_permit = move || {
+            let _permit = permit;
+            work()
+        };
+        threads::spawn_blocking(work_with_permit).await.map_err(|_| RequestError::Stopped)
+    }
+
     /// Makes the threads exit once they have run all queued jobs.
     pub(crate) fn stop(&self) {
         for _ in 0..self.thread_count {
@@ -137,17 +162,15 @@ impl ReadPool {
     }
 }
 
-fn spawn_worker(name: String, receiver: Receiver<PoolCommand>) -> std::io::Result<JoinHandle<()>> {
-    threads::spawn(&name, move || {
-        loop {
-            match receiver.recv_timeout(HEAP_POLL_INTERVAL) {
-                Ok(PoolCommand::Run(job)) => job(),
-                Err(RecvError::Timeout) => {}
-                Ok(PoolCommand::Stop) | Err(RecvError::Closed) => return,
-            }
-            heap::collect_if_requested();
+fn run_jobs(receiver: &Receiver<PoolCommand>) {
+    loop {
+        match receiver.recv_timeout(HEAP_POLL_INTERVAL) {
+            Ok(PoolCommand::Run(job)) => job(),
+            Err(RecvError::Timeout) => {}
+            Ok(PoolCommand::Stop) | Err(RecvError::Closed) => return,
         }
-    })
+        heap::collect_if_requested();
+    }
 }
 
 #[cfg(test)]

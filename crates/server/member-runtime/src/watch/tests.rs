@@ -168,7 +168,7 @@ struct WatchFixture {
 /// The state of both watch threads, which do nothing until the test steps or spawns them.
 struct WatchWorkers {
     watch: WatchLoop,
-    history: WatchHistoryReader,
+    history: [WatchHistoryReader; 2],
 }
 
 impl WatchWorkers {
@@ -176,12 +176,17 @@ impl WatchWorkers {
     fn settle(&mut self) {
         for _ in 0..50 {
             self.watch.turn();
-            self.history.turn();
+            for reader in &mut self.history {
+                reader.turn();
+            }
         }
     }
 
-    fn spawn_threads(self) -> [JoinHandle<()>; 2] {
-        [spawn_worker(Box::new(self.watch)), spawn_worker(Box::new(self.history))]
+    fn spawn_threads(self) -> [JoinHandle<()>; 3] {
+        let [cached_reader, disk_reader] = self.history;
+        let parts: [Box<dyn Part>; 3] =
+            [Box::new(self.watch), Box::new(cached_reader), Box::new(disk_reader)];
+        parts.map(spawn_worker)
     }
 }
 

@@ -30,13 +30,9 @@ impl WatchHost for TestHost {
         self.outbox.push_back((stream.0, response));
     }
 
-    fn read_prev_kv(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PrevKvError> {
+    fn read_prev_kv(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, NeedsHistory> {
         self.prev_kv_reads += 1;
-        if self.should_fail_prev_kv_reads {
-            Err("page 7 is damaged".into())
-        } else {
-            Ok(self.prev_kv.clone())
-        }
+        if self.should_fail_prev_kv_reads { Err(NeedsHistory) } else { Ok(self.prev_kv.clone()) }
     }
 
     fn start_history_read(&mut self, read: HistoryRead) {
@@ -637,7 +633,7 @@ fn failed_history_read_cancels_watchers_still_waiting_for_it() {
 /// The watchers must be canceled, because an event without its previous value would look like the
 /// creation of the key.
 #[test]
-fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
+fn unreadable_prev_kv_delays_and_then_cancels_only_watchers_that_requested_it() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
     fixture.create_watcher(|request| request.prev_kv = true);
@@ -645,6 +641,13 @@ fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
 
     fixture.host.should_fail_prev_kv_reads = true;
     fixture.publish_puts(11, &["a"]);
+    while fixture.hub.run_catch_up_step(&mut fixture.host) {}
+    assert_eq!(fixture.host.outbox.len(), 1, "only the watcher without prev_kv is served");
+    while let Some(read) = fixture.host.reads.pop() {
+        let failure = Err(HistoryError::Failed("page 7 is damaged".to_owned()));
+        fixture.hub.complete_history_read(read.id, failure, &mut fixture.host);
+    }
+
     let mut responses: Vec<_> = std::iter::from_fn(|| fixture.next_response()).collect();
     responses.sort_by_key(|response| response.watch_id);
     let failure_response =

@@ -1,0 +1,70 @@
+//! Reads that fail instead of waiting for the disk, for the threads that many clients share.
+//!
+//! Such a thread calls [`never_wait_for_disk`] once. Its reads of an [`OsFile`](crate::OsFile) then
+//! succeed only from the page cache, and it passes the others to a thread that may wait.
+//!
+//! Some file systems cannot tell whether a read would wait, including tmpfs, overlayfs, ZFS and
+//! NFS. Their reads are not affected.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+
+use mainstay_page_cache::count_cached_pages;
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
+
+/// An offset that no file reaches.
+const UNREACHED_OFFSET: u64 = 1 << 62;
+
+thread_local! {
+    static MAY_WAIT: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Makes the calling thread's reads fail with `WouldBlock` if they would wait for the disk.
+pub fn never_wait_for_disk() {
+    MAY_WAIT.set(false);
+}
+
+/// Returns `false` if the calling thread has called [`never_wait_for_disk`].
+pub fn may_wait_for_disk() -> bool {
+    MAY_WAIT.get()
+}
+
+/// Does the one-time work for [`never_wait_for_disk`], which takes longer in a large process.
+pub fn prepare_cached_reads() {
+    mainstay_page_cache::is_cachestat_harmless();
+}
+
+/// Returns whether the kernel and the file system support [`read_cached`].
+pub(crate) fn supports_cached_reads(file: &File) -> bool {
+    matches!(read_without_waiting(file, UNREACHED_OFFSET, &mut [0]), Ok(_) | Err(Errno::AGAIN))
+}
+
+/// Reads like `pread`, but fails with `WouldBlock` unless the whole range is in the page cache.
+pub(crate) fn read_cached(file: &File, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+    // Recent kernels start to fetch a missing page even with `RWF_NOWAIT`, and that waits when the
+    // device's queue is full. Those kernels all have `cachestat`.
+    if has_missing_page(file, offset, buf.len() as u64) {
+        return Err(io::ErrorKind::WouldBlock.into());
+    }
+
+    // A cached page may still be on its way from the disk, or behind XFS's lock on the file.
+    Ok(read_without_waiting(file, offset, buf)?)
+}
+
+/// Returns whether the kernel reports that a page of the range is not cached.
+fn has_missing_page(file: &File, offset: u64, len: u64) -> bool {
+    let page_bytes = rustix::param::page_size() as u64;
+    let is_incomplete = |first_page: u64, page_count: u64| {
+        count_cached_pages(file, first_page * page_bytes, page_count * page_bytes)
+            .is_some_and(|cached_count| cached_count < page_count)
+    };
+
+    // The kernel skips pages if it is preempted while it counts, so a low count is only a suspicion.
+    let mut pages = offset / page_bytes..(offset + len).div_ceil(page_bytes);
+    is_incomplete(pages.start, pages.end - pages.start) && pages.any(|page| is_incomplete(page, 1))
+}
+
+fn read_without_waiting(file: &File, offset: u64, buf: &mut [u8]) -> Result<usize, Errno> {
+    preadv2(file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT)
+}
