@@ -7,9 +7,11 @@ use mainstay_types::MemberId;
 
 use crate::node::{DRIFT_PPM_MAX, ExitReason, FlippedBit, Node, NodeEvent};
 use crate::ops::Operation;
-use crate::plan::{Fault, MS, SECOND, pick};
+use crate::plan::{Fault, MS, SECOND, Time, pick};
 use crate::schedule::{ANY_INCARNATION, Event};
 use crate::world::World;
+
+const HANG_DURATION_MAX: Time = 300 * SECOND;
 
 /// A scheduled action that undoes a fault.
 #[derive(Debug)]
@@ -45,6 +47,7 @@ impl World {
             Fault::Split => self.split_network(),
             Fault::SlowLinks => self.slow_down_links(victim),
             Fault::SlowDisk => self.slow_down_disk(victim),
+            Fault::HangDisk => self.hang_disks(victim),
             Fault::FailSync => self.inject_sync_failure(victim),
             Fault::FillDisk => self.fill_disks(&[victim]),
             Fault::FillAllDisks => self.fill_all_disks(),
@@ -283,6 +286,41 @@ impl World {
         node.faults.disk_slowdown = 20 + self.ctx.rng.below(200);
         let delay = SECOND + self.ctx.rng.below(30 * SECOND);
         self.ctx.schedule.push_after(delay, Event::Repair(Repair::RestoreDiskSpeed(id)));
+    }
+
+    /// Hangs the disk of one member, or of all. Meanwhile, the leader gets a read every few ticks,
+    /// each of which makes it ask the followers for an acknowledgment.
+    fn hang_disks(&mut self, id: MemberId) {
+        // A hang takes up much of a run, and would hide the other faults if it were more common.
+        if !self.ctx.rng.one_in(4) {
+            return;
+        }
+
+        self.ctx.stats.increment("fault: disk hangs");
+        let duration = SECOND + self.ctx.rng.below(HANG_DURATION_MAX);
+        let victims: Vec<MemberId> =
+            if self.ctx.rng.one_in(4) { self.nodes.keys().copied().collect() } else { vec![id] };
+        for victim in victims {
+            for part in [PartName::Log, PartName::LogRead, PartName::Committer] {
+                let stall = NodeEvent::Stall { part, duration, is_slow: false };
+                self.ctx.schedule_on_node(0, victim, ANY_INCARNATION, stall);
+            }
+        }
+
+        let end_time = self.ctx.now() + duration;
+        self.ctx.schedule.push_after(0, Event::ReadDuringHang { end_time });
+    }
+
+    /// Sends a linearizable read to the leader, and schedules the next one.
+    pub(crate) fn read_during_hang(&mut self, end_time: Time) {
+        if self.is_recovering || self.ctx.now() >= end_time {
+            return;
+        }
+        if let Some(leader) = self.leader() {
+            self.send_linearizable_read(leader);
+        }
+        let delay = self.ctx.random_delay(10 * self.ctx.plan.tick_interval);
+        self.ctx.schedule.push_after(delay, Event::ReadDuringHang { end_time });
     }
 
     fn inject_sync_failure(&mut self, id: MemberId) {

@@ -29,6 +29,8 @@ pub(crate) enum Fault {
     Split,
     SlowLinks,
     SlowDisk,
+    /// One disk or all hang for minutes, while clients keep reading.
+    HangDisk,
     FailSync,
     FillDisk,
     FillAllDisks,
@@ -142,7 +144,7 @@ impl RunPlan {
             sync_time_max: pick(rng, &[MS, 4 * MS, 20 * MS]),
             apply_delay_max: pick(rng, &[MS / 2, MS, 20 * MS]),
             db_commit_interval: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
-            limits: random_queue_limits(rng, has_slow_election),
+            limits: random_queue_limits(rng),
             snapshot_count: pick(rng, &[10, 30, 100]),
             catchup_entries: pick(rng, &[1, 10, 60]),
             segment_bytes: pick(rng, &[4096, 16_384, 65_536]),
@@ -189,20 +191,11 @@ pub(crate) fn pick<T: Copy>(rng: &mut SimRng, choices: &[T]) -> T {
 }
 
 /// Picks each queue limit at random: it fits a few entries, fits dozens, or has its default value.
-fn random_queue_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
+fn random_queue_limits(rng: &mut SimRng) -> ByteLimits {
     let defaults = ByteLimits::default();
-    // Keep the default backlog limit if all syncs will be slow. A follower with a full log queue
-    // does not respond until its sync finishes (etcd behaves like this during every sync), so a
-    // small limit would cost every leader its quorum.
-    let backlog_limit = if has_slow_election {
-        defaults.backlog
-    } else {
-        pick(rng, &[1_000, 6_000, defaults.backlog])
-    };
-
     ByteLimits {
         proposals: pick(rng, &[400, 2_000, defaults.proposals]),
-        backlog: backlog_limit,
+        backlog: pick(rng, &[1_000, 6_000, defaults.backlog]),
         catchup: pick(rng, &[1_000, 6_000, defaults.catchup]),
         overlay: pick(rng, &[1_000, 6_000, defaults.overlay]),
         snapshot: pick(rng, &[6_000, defaults.snapshot, defaults.snapshot]),
@@ -216,8 +209,15 @@ fn random_faults(rng: &mut SimRng, is_small_cluster: bool, is_version_3_5: bool)
     let common_faults = [Kill, PowerOff, PowerCut, Pause, Isolate, TransferLeader];
     let rare_faults =
         [OneWayPartition, Split, SlowLinks, SlowDisk, FailSync, FillDisk, FlipBit, Figure8];
-    let rarest_faults =
-        [ShiftClocks, FlipMeta, FlipRow, PowerOffEverywhere, FillAllDisks, StaleMemberRows];
+    let rarest_faults = [
+        ShiftClocks,
+        FlipMeta,
+        FlipRow,
+        PowerOffEverywhere,
+        FillAllDisks,
+        StaleMemberRows,
+        HangDisk,
+    ];
 
     let includes_all = rng.one_in(2);
     let mut faults = Vec::new();
@@ -253,6 +253,7 @@ fn pick_stallable_threads(rng: &mut SimRng) -> Vec<PartName> {
         Background,
         Watch,
         WatchRead,
+        WatchDisk,
         CompactHash,
         Index,
     ];

@@ -25,6 +25,8 @@ pub(crate) enum Event {
     Kill { id: MemberId, is_power_loss: bool },
     /// Sends requests to a paused node that is about to resume.
     SendToPaused(MemberId),
+    /// Sends the next read to the leader while disks hang.
+    ReadDuringHang { end_time: Time },
     /// Delivers a reply to a client.
     Reply { op: OpId, from: MemberId, reply: Box<ClientReply> },
     /// The client with this index sends its next request.

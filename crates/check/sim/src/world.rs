@@ -157,6 +157,7 @@ impl World {
             Event::Boot(id) => self.boot(id),
             Event::Kill { id, is_power_loss } => self.kill(id, is_power_loss),
             Event::SendToPaused(id) => self.send_requests_to_paused_node(id),
+            Event::ReadDuringHang { end_time } => self.read_during_hang(end_time),
             Event::Resume(id) => self.resume(id),
             Event::Reply { op, from, reply } => self.handle_reply(op, from, &reply),
             Event::Client(client) => self.run_client(client),

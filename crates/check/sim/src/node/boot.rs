@@ -342,6 +342,7 @@ impl Node {
             needs_conf_check: true,
             unapplied_bytes,
             log_bytes: 0,
+            idle_log_requests: 0,
             buffered_row_bytes: 0,
             was_db_full: false,
             checked_commit: Index(0),

@@ -11,6 +11,8 @@ use crate::ctx::SimContext;
 const ITEM_BYTES_MAX: u64 = 6_000;
 /// Number of kinds of applier commands that carry neither entries nor a snapshot.
 const APPLY_CONTROL_COMMANDS_MAX: usize = 4;
+/// Number of requests for the log that need no new entry, such as responses to each peer's votes.
+const IDLE_LOG_REQUESTS_MAX: u64 = 32;
 
 impl RunningNode {
     /// Checks all queue limits after an event. `old_status` is Raft's status before the event.
@@ -22,7 +24,6 @@ impl RunningNode {
         let queues = self.member.queue_sizes();
         let buffered_row_bytes = self.handle().backend().pending_bytes();
         let old_backlog_bytes = std::mem::replace(&mut self.unapplied_bytes, memory.unapplied);
-        let old_log_bytes = std::mem::replace(&mut self.log_bytes, queues.log_bytes);
 
         // A single message may carry everything that a follower lacks, so the rule is only that a
         // full queue must not grow. Leaders are exempt, because they still append their first
@@ -40,15 +41,7 @@ impl RunningNode {
                 "{id} accepts entries despite {old_backlog_bytes} unapplied bytes"
             );
         }
-        if queues.log_bytes > old_log_bytes
-            && status.durable == old_status.durable
-            && self.is_log_stalled()
-        {
-            assert!(
-                old_log_bytes <= 2 * limits.backlog,
-                "{id} grows a full log queue of {old_log_bytes} bytes"
-            );
-        }
+        self.check_log_queue(old_status, queues.log_bytes);
 
         let check_limit = |queue_name: &str, bytes: u64, limit: u64| {
             assert!(bytes <= limit + ITEM_BYTES_MAX, "{id} holds {bytes} bytes of {queue_name}");
@@ -83,5 +76,25 @@ impl RunningNode {
             ctx.stats.add("full backlogs", u64::from(memory.unapplied > limits.backlog));
             ctx.stats.add("full overlays", u64::from(buffered_row_bytes >= limits.overlay));
         }
+    }
+
+    /// Checks that only news adds to the log's queue, so that a disk can hang for any time. Each
+    /// entry may still be acknowledged separately.
+    fn check_log_queue(&mut self, old_status: &RaftNodeStatus, log_bytes: u64) {
+        let old_log_bytes = std::mem::replace(&mut self.log_bytes, log_bytes);
+        let position = |status: &RaftNodeStatus| (status.term, status.last, status.commit);
+        if position(&self.status) != position(old_status) || log_bytes < old_log_bytes {
+            self.idle_log_requests = 0;
+        } else if log_bytes > old_log_bytes {
+            self.idle_log_requests += 1;
+        }
+
+        let unapplied_count = self.status.last.0 - self.status.applied.0;
+        assert!(
+            self.idle_log_requests <= unapplied_count + IDLE_LOG_REQUESTS_MAX,
+            "{} has queued {} requests for its log without any news",
+            self.id,
+            self.idle_log_requests
+        );
     }
 }

@@ -208,6 +208,8 @@ pub(crate) struct RunningNode {
     unapplied_bytes: u64,
     /// Size of the log thread's queue at the last check.
     log_bytes: u64,
+    /// Number of requests that were queued for the log since Raft or the log last made progress.
+    idle_log_requests: u64,
     /// Size of the rows that were applied but not yet committed, at the last check.
     buffered_row_bytes: u64,
     /// Whether the database was out of disk space at the last check.

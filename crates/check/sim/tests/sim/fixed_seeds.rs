@@ -12,11 +12,12 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 const EXTRA_SEEDS_MAX: u64 = 260;
 
 /// Counters that must be nonzero, to prove that the seeds exercise the situations they should test.
-const REQUIRED_EVENTS: [&str; 44] = [
+const REQUIRED_EVENTS: [&str; 45] = [
     "members stopped for lost entries",
     "members stopped for divergence",
     "fault: thread stalled",
     "fault: thread slow",
+    "fault: disk hangs",
     "full backlogs",
     "full overlays",
     "maintenance under overload",
