@@ -9,7 +9,8 @@ use mainstay_types::Index;
 pub enum Unavailability {
     /// The member has had no leader for an election timeout.
     NoLeader,
-    /// The next committed entry has not arrived from the leader for an election timeout.
+    /// For an election timeout, the leader has not sent the next committed entry, or has not
+    /// confirmed that there is none.
     Replication,
     /// The next committed entry has waited an election timeout, and is not in the local log yet.
     Disk,
@@ -43,7 +44,8 @@ pub(crate) struct AvailabilityMonitor {
     /// A member that lags but progresses stays available. Otherwise, the load on other members
     /// could lock out the clients that know only this one.
     stalled_ticks: u32,
-    /// What the entries were waiting for when `stalled_ticks` passed the election timeout.
+    /// What the entries were waiting for when `stalled_ticks` passed the election timeout. Only
+    /// evidence of keeping up clears it.
     stall_reason: Option<Unavailability>,
     /// The latest read index, which is the leader's commit index. Raft's own commit index cannot
     /// show that entries are missing, because it never exceeds the local log.
@@ -64,12 +66,16 @@ impl AvailabilityMonitor {
         let count_while =
             |condition, ticks: u32| if condition { ticks.saturating_add(1) } else { 0 };
         self.leaderless_ticks = count_while(is_leaderless, self.leaderless_ticks);
-        self.stalled_ticks = count_while(has_backlog, self.stalled_ticks);
-        self.quiet_ticks = self.quiet_ticks.saturating_add(1);
+        // Without a response to its probes, the member cannot rule out a backlog.
+        let may_have_backlog = has_backlog || self.is_probe_due(raft);
+        self.stalled_ticks = count_while(may_have_backlog, self.stalled_ticks);
 
-        let is_stalled = self.stalled_ticks > self.election_ticks;
-        self.stall_reason =
-            is_stalled.then(|| self.stall_reason.unwrap_or_else(|| find_stall_reason(raft)));
+        if self.stalled_ticks > self.election_ticks {
+            self.stall_reason.get_or_insert_with(|| find_stall_reason(raft));
+        } else if !has_backlog && self.quiet_ticks < self.election_ticks {
+            self.stall_reason = None;
+        }
+        self.quiet_ticks = self.quiet_ticks.saturating_add(1);
     }
 
     /// Returns whether to request a read index now, to learn whether the cluster is idle or has left
@@ -77,7 +83,7 @@ impl AvailabilityMonitor {
     pub(crate) fn is_probe_due(&self, raft: &Raft) -> bool {
         raft.role() == Role::Follower
             && raft.has_recent_leader()
-            && self.quiet_ticks.is_multiple_of(self.election_ticks)
+            && self.quiet_ticks >= self.election_ticks
     }
 
     pub(crate) fn record_read_index(&mut self, index: Index) {

@@ -149,7 +149,7 @@ impl RangeChunks {
         let key_values = self.query.read_key_values(&*self.view, &chunk_keys)?;
 
         match (&mut self.sorted_keys, next_key) {
-            (Some(sorted_keys), _) => sorted_keys.take(chunk_keys.len()).for_each(drop),
+            (Some(sorted_keys), _) => drop(sorted_keys.nth(chunk_keys.len().saturating_sub(1))),
             (None, Some(next_key)) => self.query.advance_to(next_key),
             (None, None) => self.remaining_keys = chunk_keys.len(),
         }

@@ -35,6 +35,8 @@ pub(crate) struct TestCluster {
     pub(crate) stalled_message_count: usize,
     /// A member that receives no entries and no snapshot, as behind a link that drops large packets.
     pub(crate) starved_member: Option<MemberId>,
+    /// A member whose own messages are dropped.
+    pub(crate) mute_member: Option<MemberId>,
     /// Two members that cannot reach each other.
     pub(crate) broken_link: Option<[MemberId; 2]>,
     /// Members whose state machines are paused, with the entries that each has yet to apply.
@@ -85,6 +87,7 @@ impl TestCluster {
             last_stalled_writes: BTreeMap::new(),
             stalled_message_count: 0,
             starved_member: None,
+            mute_member: None,
             broken_link: None,
             stalled_appliers: BTreeMap::new(),
             applied: BTreeMap::new(),
@@ -192,7 +195,8 @@ impl TestCluster {
         while let Some(message) = self.in_flight.pop_front() {
             let is_large = message.snapshot.is_some()
                 || message.kind == MessageKind::App && !message.entries.is_empty();
-            if is_large && self.starved_member == Some(message.to) {
+            let is_starved = is_large && self.starved_member == Some(message.to);
+            if is_starved || self.mute_member == Some(message.from) {
                 continue;
             }
 

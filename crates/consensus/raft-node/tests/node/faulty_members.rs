@@ -112,6 +112,26 @@ fn follower_without_clients_notices_that_entries_do_not_arrive() {
 }
 
 #[test]
+fn follower_that_leader_cannot_hear_stays_unavailable_until_leader_responds() {
+    let mut cluster = start_cluster();
+    let leader = cluster.leader();
+    let [follower, _] = followers(leader);
+    cluster.mute_member = Some(follower);
+    cluster.run_ticks(22);
+
+    cluster.broken_link = Some([leader, follower]);
+    for _ in 0..30 {
+        assert_eq!(cluster.members[&follower].unavailability(), Some(Unavailability::Replication));
+        cluster.run_ticks(1);
+    }
+
+    cluster.mute_member = None;
+    cluster.broken_link = None;
+    cluster.run_ticks(3);
+    assert_eq!(cluster.members[&follower].unavailability(), None);
+}
+
+#[test]
 fn stall_keeps_its_first_reason_until_entry_is_applied() {
     let mut cluster = start_cluster();
     let leader = cluster.leader();
