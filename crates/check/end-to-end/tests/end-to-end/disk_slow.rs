@@ -13,6 +13,7 @@ use mainstay_end_to_end::{
     EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, create_data_dir_on_volume,
 };
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_volume::{FileSystem, Volume};
 use tokio::runtime::Runtime;
 
 pub(crate) fn current_thread_runtime() -> Runtime {
@@ -100,6 +101,37 @@ fn slow_disk_delays_writes_but_not_reads() {
     volume.set_latency(Duration::ZERO);
     let member = spec.run();
     write_and_verify(&member, 100, "after a restart");
+}
+
+/// A sync that waited for the journal, or read a page of zeros back, would take more operations.
+#[test]
+#[ignore = "needs root, mkfs.ext4 and mkfs.xfs"]
+fn sync_of_log_on_slow_disk_takes_one_operation() {
+    for file_system in [FileSystem::Ext4, FileSystem::Xfs] {
+        let volume = Volume::require(file_system, 1 << 30);
+        let directory = TestDirectory::new("one-operation");
+        let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+            .flag(&format!("--wal-dir={}/wal", volume.path().display()))
+            .run();
+        volume.set_latency(Duration::from_millis(20));
+
+        let runtime = current_thread_runtime();
+        let client = runtime
+            .block_on(Client::connect(&member.endpoint(), &long_timeouts::options()))
+            .expect("the member accepts connections");
+        let count_operations_of_put = || {
+            let request = pb::PutRequest { value: vec![1; 20_000].into(), ..put_request(0) };
+            let old_count = volume.operation_count();
+            runtime.block_on(client.kv().put(request)).expect("the put succeeds");
+            volume.operation_count() - old_count
+        };
+
+        let mut counts: Vec<u64> = (0..30).map(|_| count_operations_of_put()).collect();
+        volume.evict_cached_pages().expect("the cache is dropped");
+        counts.extend((0..50).map(|_| count_operations_of_put()));
+        counts.sort_unstable();
+        assert_eq!(counts[counts.len() / 2], 1, "{file_system:?}: {counts:?}");
+    }
 }
 
 /// A leader whose disk hangs loses its leadership to a member with a working disk.
