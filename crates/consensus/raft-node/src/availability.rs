@@ -103,7 +103,10 @@ impl AvailabilityMonitor {
     pub(crate) fn unavailability(&self, raft: &Raft) -> Option<Unavailability> {
         let is_leaderless =
             self.leaderless_ticks > self.election_ticks && !raft.has_recent_leader();
-        let reason = self.stall_reason.or(is_leaderless.then_some(Unavailability::NoLeader))?;
+        let reason = match self.stall_reason {
+            None | Some(Unavailability::Replication) if is_leaderless => Unavailability::NoLeader,
+            stall_reason => stall_reason?,
+        };
         raft.has_peers().then_some(reason)
     }
 }

@@ -94,6 +94,18 @@ fn diagnose(cluster: &ProcessCluster) -> Option<Value> {
 }
 
 #[test]
+fn member_does_not_warn_while_it_waits_for_first_leader() {
+    let mut cluster = ClusterSpec::unmixed("first-leader", EtcdKind::Mainstay, 3).create();
+    cluster.spawn(FAULTY, &[cluster.initial_cluster()]);
+    // The first campaign follows an election timeout without a leader.
+    cluster.nodes[FAULTY].wait_for_log("became pre-candidate");
+
+    cluster.stop(FAULTY);
+    let log = cluster.nodes[FAULTY].log();
+    assert!(!log.contains("this member is unavailable"), "{log}");
+}
+
+#[test]
 fn isolated_member_turns_away_go_client_but_serves_local_requests() {
     let mut cluster = start_cluster("isolated", EtcdKind::Mainstay);
     isolate_faulty_member(&mut cluster);

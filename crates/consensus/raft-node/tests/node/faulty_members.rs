@@ -118,12 +118,14 @@ fn follower_that_leader_cannot_hear_stays_unavailable_until_leader_responds() {
     let [follower, _] = followers(leader);
     cluster.mute_member = Some(follower);
     cluster.run_ticks(22);
+    assert_eq!(cluster.members[&follower].unavailability(), Some(Unavailability::Replication));
 
     cluster.broken_link = Some([leader, follower]);
     for _ in 0..30 {
-        assert_eq!(cluster.members[&follower].unavailability(), Some(Unavailability::Replication));
         cluster.run_ticks(1);
+        assert!(cluster.members[&follower].unavailability().is_some());
     }
+    assert_eq!(cluster.members[&follower].unavailability(), Some(Unavailability::NoLeader));
 
     cluster.mute_member = None;
     cluster.broken_link = None;
