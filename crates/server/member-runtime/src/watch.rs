@@ -34,8 +34,8 @@ use mainstay_types::limits::{
 };
 use mainstay_watch::{
     CreateWatcher, EventBatch, HistoryChunk, HistoryError, HistoryRead, HistoryReadId,
-    NeedsHistory, WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody,
-    WatchStreamId, WatcherState,
+    NeedsHistory, RowSource, WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply,
+    WatchResponseBody, WatchStreamId, WatcherState,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -204,9 +204,10 @@ struct StoreNotices {
 /// [`WatchHandle::stop`] is called.
 pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, [WatchHistoryReader; 2]) {
     let WatchDeps { history, clock, stats, progress_interval, seed, hooks, memory } = deps;
-    // The senders keep both queues bounded: batches, commands and reads each have their own limit.
+    // The senders keep the queues bounded: batches, commands and reads each have their own limit.
     let (inputs, input_queue) = bounded(usize::MAX);
     let (reads, read_queue) = bounded(usize::MAX);
+    let (disk_reads, disk_read_queue) = bounded(usize::MAX);
     let state = Arc::new(SharedWatchState::default());
 
     let revision = history.revision();
@@ -222,6 +223,7 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, [WatchHistoryRead
             outboxes: BTreeMap::new(),
             history: Arc::clone(&history),
             reads,
+            disk_reads,
             stats: Arc::clone(&stats),
             hooks: Arc::clone(&hooks),
         },
@@ -246,16 +248,13 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, [WatchHistoryRead
     };
 
     let handle = WatchHandle { inner: Arc::new(inner) };
-    let new_reader = |reads, disk_reads| WatchHistoryReader {
+    let readers = [read_queue, disk_read_queue].map(|reads| WatchHistoryReader {
         history: Arc::clone(&history),
         reads,
-        disk_reads,
         waiting_jobs: Vec::new(),
         clock: Arc::clone(&clock),
         watch_handle: handle.clone(),
-    };
-    let (disk_reads, disk_read_queue) = bounded(usize::MAX);
-    let readers = [new_reader(read_queue, Some(disk_reads)), new_reader(disk_read_queue, None)];
+    });
     (handle, WatchLoop { worker, inputs: input_queue }, readers)
 }
 
@@ -474,6 +473,7 @@ struct HubHost {
     memory: ResponseMemory,
     history: Arc<dyn HistorySource>,
     reads: Sender<HistoryJob>,
+    disk_reads: Sender<HistoryJob>,
     stats: Arc<Stats>,
     hooks: Arc<dyn RuntimeHooks>,
 }
@@ -535,8 +535,12 @@ impl WatchHost for HubHost {
         let mut outboxes = read.streams.iter().filter_map(|stream| self.outboxes.get(stream));
         let needs_copies = outboxes.any(|outbox| outbox.client.needs_copies);
         let memory_factor = if needs_copies { COPY_FACTOR } else { 1 };
+        let queue = match read.source {
+            RowSource::Cache => &self.reads,
+            RowSource::Disk => &self.disk_reads,
+        };
         // The queue is open: the history thread exits only after this sender is dropped.
-        self.reads.force_send(HistoryJob { read, memory_factor });
+        queue.force_send(HistoryJob { read, memory_factor });
     }
 }
 
@@ -555,13 +559,11 @@ struct HistoryJob {
     memory_factor: usize,
 }
 
-/// The [`Part`] that reads old revisions for unsynced watchers, on its own thread. One reader uses
-/// only the page cache, and a second one waits for the disk.
+/// The [`Part`] that reads old revisions for unsynced watchers, on its own thread. There is one for
+/// each [`RowSource`].
 pub(crate) struct WatchHistoryReader {
     history: Arc<dyn HistorySource>,
     reads: Receiver<HistoryJob>,
-    /// The queue of the second reader, or `None` if this is the second.
-    disk_reads: Option<Sender<HistoryJob>>,
     /// Reads of large revisions that are waiting for memory.
     waiting_jobs: Vec<(HistoryJob, PendingReservation)>,
     clock: Arc<dyn Clock>,
@@ -589,13 +591,10 @@ impl WatchHistoryReader {
                 Err(MvccError::Compacted) => {
                     break Err(HistoryError::Compacted(self.history.compact_revision()));
                 }
-                Err(error) => match &self.disk_reads {
-                    Some(disk_reads) if error.is_read_failure() => {
-                        self.watch_handle.send(WatchInput::HistoryWaiting(job.read.id));
-                        return disk_reads.force_send(job);
-                    }
-                    _ => break Err(HistoryError::Failed(error.to_string())),
-                },
+                Err(error) if error.is_read_failure() && job.read.source == RowSource::Cache => {
+                    break Err(HistoryError::NeedsDisk);
+                }
+                Err(error) => break Err(HistoryError::Failed(error.to_string())),
             };
 
             budget.budget().measure();

@@ -116,8 +116,6 @@ pub(crate) struct SharedEventBatch {
     encoded_with_prev: Vec<Option<Bytes>>,
     /// Memory used by the batch and by the previous values that were read for it.
     bytes: usize,
-    /// Whether the host has failed to read a previous value.
-    pub(crate) needs_history: bool,
 }
 
 /// The previous value of an event is not at hand. Its watchers must read the event from history,
@@ -139,7 +137,6 @@ impl SharedEventBatch {
             encoded_without_prev: Vec::new(),
             encoded_with_prev: Vec::new(),
             bytes,
-            needs_history: false,
         }
     }
 
@@ -177,11 +174,10 @@ impl SharedEventBatch {
             None
         } else if event.prev_kv.is_some() || self.has_all_prev_kvs {
             event.prev_kv.clone()
-        } else if self.needs_history || self.bytes > WATCH_RECENT_BYTES_MAX {
+        } else if self.bytes > WATCH_RECENT_BYTES_MAX {
             return Err(NeedsHistory);
         } else {
-            let prev_kv = read_prev_kv(&event.key, self.batch.revision - 1)
-                .inspect_err(|_| self.needs_history = true)?;
+            let prev_kv = read_prev_kv(&event.key, self.batch.revision - 1)?;
             self.bytes += prev_kv.as_ref().map_or(0, Bytes::len);
             prev_kv
         };

@@ -3,10 +3,13 @@
 //! Watchers that need about the same revisions share a chunk. A chunk comes from the recent batches
 //! in memory if possible. Otherwise the hub asks its host to read the chunk from the store.
 //!
+//! A read first uses only the page cache. Watchers that need the disk queue up for it, and get one
+//! read at a time, so that they delay nobody else.
+//!
 //! A shared read that fails is repeated for each half of its watchers, so that a watcher is only
 //! ever canceled because of its own events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use mainstay_types::KeyRange;
@@ -42,6 +45,17 @@ pub struct HistoryRead {
     /// The chunk ends with the revision at which its `KeyValue`s, including previous values,
     /// reach this many bytes.
     pub bytes_max: usize,
+    /// Where the read may find its rows.
+    pub source: RowSource,
+}
+
+/// Where a [`HistoryRead`] may find its rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowSource {
+    /// Only in the page cache. Otherwise, the read fails with [`HistoryError::NeedsDisk`].
+    Cache,
+    /// Also on the disk, however long that takes.
+    Disk,
 }
 
 /// What the watchers of a [`HistoryRead`] need of an event.
@@ -122,6 +136,8 @@ impl HistoryChunk {
 pub enum HistoryError {
     /// Revisions below this one are compacted.
     Compacted(i64),
+    /// The read must be repeated with [`RowSource::Disk`].
+    NeedsDisk,
     /// The disk failed, or the events do not fit in memory. The watchers that need them are
     /// canceled with this reason.
     Failed(String),
@@ -138,22 +154,34 @@ struct WaitingWatcher {
 struct PendingRead {
     waiters: Vec<WaitingWatcher>,
     is_divisible: bool,
-    is_waiting: bool,
+    source: RowSource,
+    is_waiting_for_memory: bool,
 }
 
 /// The hub's bookkeeping for bringing lagging watchers up to date.
 #[derive(Default)]
 pub(crate) struct CatchUpState {
     pending_reads: BTreeMap<HistoryReadId, PendingRead>,
+    /// The watchers of reads that need the disk and have not started, oldest first.
+    disk_queue: VecDeque<Vec<WaitingWatcher>>,
     /// The revision at which the search for lagging watchers resumes, so that they are served
     /// round-robin.
     round_robin_revision: i64,
+}
+
+impl CatchUpState {
+    /// Returns the number of reads from `source` that occupy their reader.
+    fn count_running_reads(&self, source: RowSource) -> usize {
+        let is_running = |read: &&PendingRead| read.source == source && !read.is_waiting_for_memory;
+        self.pending_reads.values().filter(is_running).count()
+    }
 }
 
 impl WatchHub {
     /// Does a bounded amount of work for lagging watchers. Returns whether more may remain.
     pub fn run_catch_up_step(&mut self, host: &mut dyn WatchHost) -> bool {
         self.process_ready_progress_requests(host);
+        self.start_next_disk_read(host);
 
         let Some(start_revision) = self.choose_start_revision() else { return false };
         let slots = self.take_unsynced_watchers(start_revision);
@@ -168,15 +196,15 @@ impl WatchHub {
         {
             self.deliver_recent_chunk(start_revision, &slots, host);
         } else {
-            self.start_shared_history_read(slots, host);
+            self.start_shared_history_read(slots, RowSource::Cache, host);
         }
         true
     }
 
-    /// Records that a read has to wait for memory or the disk, so that another one can start meanwhile.
+    /// Records that a read has to wait for memory, so that another one can start meanwhile.
     pub fn on_history_read_waiting(&mut self, id: HistoryReadId) {
         if let Some(read) = self.catch_up.pending_reads.get_mut(&id) {
-            read.is_waiting = true;
+            read.is_waiting_for_memory = true;
         }
     }
 
@@ -192,11 +220,7 @@ impl WatchHub {
     ) {
         let PendingRead { waiters, is_divisible, .. } =
             self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
-        let slots: Vec<u32> = waiters
-            .iter()
-            .filter(|waiter| self.is_catching_up(waiter.slot, waiter.serial))
-            .map(|waiter| waiter.slot)
-            .collect();
+        let slots = self.remaining_slots(&waiters);
 
         match result.and_then(HistoryChunk::validate) {
             Ok(chunk) => {
@@ -211,10 +235,11 @@ impl WatchHub {
                     self.assign_watcher_phase(slot, host);
                 }
             }
+            Err(HistoryError::NeedsDisk) => self.queue_for_disk(waiters),
             Err(HistoryError::Failed(_)) if is_divisible => {
                 let (first_half, second_half) = slots.split_at(slots.len() / 2);
-                self.start_shared_history_read(first_half.to_vec(), host);
-                self.start_shared_history_read(second_half.to_vec(), host);
+                self.start_shared_history_read(first_half.to_vec(), RowSource::Cache, host);
+                self.start_shared_history_read(second_half.to_vec(), RowSource::Cache, host);
             }
             Err(HistoryError::Failed(reason)) => {
                 for slot in slots {
@@ -224,18 +249,51 @@ impl WatchHub {
             }
         }
 
+        self.start_next_disk_read(host);
         self.clear_recent_batches_if_unused();
         // Respond to progress requests while the watchers are synced. If the next published batch
         // skips revisions, they will lag again.
         self.process_ready_progress_requests(host);
     }
 
+    fn to_waiters(&self, slots: impl IntoIterator<Item = u32>) -> Vec<WaitingWatcher> {
+        let to_waiter = |slot| WaitingWatcher { slot, serial: self.watcher(slot).serial };
+        slots.into_iter().map(to_waiter).collect()
+    }
+
+    /// Returns the slots of those `waiters` that have not been removed since.
+    fn remaining_slots(&self, waiters: &[WaitingWatcher]) -> Vec<u32> {
+        waiters
+            .iter()
+            .filter(|waiter| self.is_catching_up(waiter.slot, waiter.serial))
+            .map(|waiter| waiter.slot)
+            .collect()
+    }
+
+    fn queue_for_disk(&mut self, waiters: Vec<WaitingWatcher>) {
+        let mut disk_queue = std::mem::take(&mut self.catch_up.disk_queue);
+        disk_queue.push_back(waiters);
+        // While the disk hangs, clients may create and cancel any number of watchers.
+        if disk_queue.len() > 2 * self.lagging_count {
+            disk_queue.retain(|waiters| !self.remaining_slots(waiters).is_empty());
+        }
+        self.catch_up.disk_queue = disk_queue;
+    }
+
+    fn start_next_disk_read(&mut self, host: &mut dyn WatchHost) {
+        while self.catch_up.count_running_reads(RowSource::Disk) == 0
+            && let Some(waiters) = self.catch_up.disk_queue.pop_front()
+        {
+            let slots = self.remaining_slots(&waiters);
+            self.start_shared_history_read(slots, RowSource::Disk, host);
+        }
+    }
+
     /// Returns the first revision of the next chunk, which is the revision needed by the next
     /// lagging watcher that can be served now.
     fn choose_start_revision(&self) -> Option<i64> {
         // If no further history read may start, serve only watchers whose revisions are in memory.
-        let reads = self.catch_up.pending_reads.values();
-        let running_count = reads.filter(|read| !read.is_waiting).count();
+        let running_count = self.catch_up.count_running_reads(RowSource::Cache);
         let min_revision = if running_count < WATCH_HISTORY_READS_MAX {
             i64::MIN
         } else {
@@ -298,7 +356,12 @@ impl WatchHub {
     }
 
     /// Starts one history read for the watchers in `slots`, if there are any.
-    fn start_shared_history_read(&mut self, mut slots: Vec<u32>, host: &mut dyn WatchHost) {
+    fn start_shared_history_read(
+        &mut self,
+        mut slots: Vec<u32>,
+        source: RowSource,
+        host: &mut dyn WatchHost,
+    ) {
         let next_revisions = slots.iter().map(|&slot| self.watcher(slot).next_revision);
         let Some(start_revision) = next_revisions.min() else { return };
         let id = self.new_read_id();
@@ -321,14 +384,16 @@ impl WatchHub {
             start_revision,
             revisions_max: WATCH_CATCHUP_REVISIONS_MAX,
             bytes_max: WATCH_CATCHUP_BYTES_MAX,
+            source,
         };
 
-        let waiters = slots
-            .iter()
-            .map(|&slot| WaitingWatcher { slot, serial: self.watcher(slot).serial })
-            .collect();
-        let pending_read =
-            PendingRead { waiters, is_divisible: read.is_divisible(), is_waiting: false };
+        let waiters = self.to_waiters(slots);
+        let pending_read = PendingRead {
+            waiters,
+            is_divisible: read.is_divisible(),
+            source,
+            is_waiting_for_memory: false,
+        };
         self.catch_up.pending_reads.insert(id, pending_read);
         host.start_history_read(read);
     }
@@ -366,6 +431,7 @@ impl WatchHub {
             }
         }
 
+        let mut unserved_slots = BTreeSet::new();
         for group_id in matched_groups {
             let group = index.group_mut(group_id);
             let mut event_cache = EncodedEventCache::default();
@@ -380,7 +446,7 @@ impl WatchHub {
                     Ok(Some(events)) => events,
                     Ok(None) => continue,
                     Err(NeedsHistory) => {
-                        self.assign_watcher_phase(slot, host);
+                        unserved_slots.insert(slot);
                         continue;
                     }
                 };
@@ -392,11 +458,17 @@ impl WatchHub {
 
         // Watchers whose phase is unchanged have now received the whole chunk.
         for &slot in slots {
-            if self.watcher(slot).phase == WatcherPhase::CatchingUp {
+            if self.watcher(slot).phase == WatcherPhase::CatchingUp
+                && !unserved_slots.contains(&slot)
+            {
                 let watcher = self.watcher_mut(slot);
                 watcher.next_revision = watcher.next_revision.max(next_revision);
                 self.assign_watcher_phase(slot, host);
             }
+        }
+
+        if !unserved_slots.is_empty() {
+            self.queue_for_disk(self.to_waiters(unserved_slots));
         }
     }
 }
@@ -406,7 +478,7 @@ fn read_prev_kvs(
     shared_batch: &mut SharedEventBatch,
     watchers: &mut WatcherIndex,
     host: &mut dyn WatchHost,
-) {
+) -> Result<(), NeedsHistory> {
     for event_index in 0..shared_batch.batch.events.len() {
         let mut is_watched = false;
         watchers.for_each_matching_group(&shared_batch.batch.events[event_index].key, |_, _| {
@@ -417,9 +489,7 @@ fn read_prev_kvs(
         }
 
         let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);
-        if shared_batch.encode_event(event_index, true, &mut read_prev_kv).is_err() {
-            // `deliver_chunk` hits the same error and handles it.
-            return;
-        }
+        shared_batch.encode_event(event_index, true, &mut read_prev_kv)?;
     }
+    Ok(())
 }

@@ -151,6 +151,8 @@ pub(crate) struct Watcher {
     /// The header revision of the last events or progress notification, or `i64::MIN`.
     sent_revision: i64,
     pub(crate) phase: WatcherPhase,
+    /// Whether the watcher fell behind because a previous value was not at hand.
+    lags_for_prev_kv: bool,
     /// Distinguishes the watcher from a later one in the same slot.
     pub(crate) serial: u64,
     /// Number of watchers that the stream has created before this one.
@@ -227,7 +229,7 @@ pub struct WatchHub {
     /// Watchers in [`WatcherPhase::Unsynced`], ordered by their next revision.
     pub(crate) unsynced: BTreeSet<(i64, u32)>,
     /// Number of watchers in `Unsynced`, `Blocked` or `CatchingUp`.
-    lagging_count: usize,
+    pub(crate) lagging_count: usize,
     pub(crate) recent_batches: RecentBatches,
     pub(crate) catch_up: CatchUpState,
     start_pacer: StartPacer,
@@ -381,6 +383,7 @@ impl WatchHub {
             next_revision: if start_revision == 0 { revision + 1 } else { start_revision },
             sent_revision: i64::MIN,
             phase: WatcherPhase::CatchingUp,
+            lags_for_prev_kv: false,
             serial: self.serial,
             ordinal: stream_state.created_count,
         };
@@ -575,11 +578,20 @@ impl WatchHub {
             let watcher = self.watcher(slot);
             let needs_read =
                 matches!(watcher.phase, WatcherPhase::Unsynced | WatcherPhase::Blocked);
-            if needs_read && watcher.next_revision < self.compact_revision {
+            if needs_read && self.is_overtaken_by_compaction(slot) {
                 self.cancel_compacted_watcher(slot, host);
             }
         }
         self.clear_recent_batches_if_unused();
+    }
+
+    /// Returns whether a lagging watcher's next events are gone. A watcher that only waits for the
+    /// disk is not to blame, and still gets them from the recent batches.
+    fn is_overtaken_by_compaction(&self, slot: u32) -> bool {
+        let watcher = self.watcher(slot);
+        let oldest_revision = self.recent_batches.oldest_revision();
+        let is_in_memory = oldest_revision.is_some_and(|oldest| oldest <= watcher.next_revision);
+        watcher.next_revision < self.compact_revision && !(watcher.lags_for_prev_kv && is_in_memory)
     }
 
     /// Reports that a stream's outbox has space again after it refused a response.
@@ -621,6 +633,7 @@ impl WatchHub {
                 Ok(Some(events)) => events,
                 Ok(None) => continue,
                 Err(NeedsHistory) => {
+                    self.watcher_mut(slot).lags_for_prev_kv = true;
                     self.start_lagging(slot, revision, host);
                     continue;
                 }
@@ -680,19 +693,21 @@ impl WatchHub {
     /// Moves a watcher out of [`WatcherPhase::CatchingUp`]. Depending on its next revision and its
     /// stream's outbox, it becomes synced, unsynced, blocked or canceled.
     pub(crate) fn assign_watcher_phase(&mut self, slot: u32, host: &mut dyn WatchHost) {
+        let is_overtaken = self.is_overtaken_by_compaction(slot);
         let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
         debug_assert_eq!(watcher.phase, WatcherPhase::CatchingUp);
         let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
         if watcher.next_revision > self.revision {
             let GroupPosition { group, position } = self.synced.add(&watcher.range, slot);
             watcher.phase = WatcherPhase::Synced { group, position };
+            watcher.lags_for_prev_kv = false;
             stream_state.unsynced_watchers -= 1;
             self.lagging_count -= 1;
             if stream_state.unsynced_watchers == 0 {
                 let stream = watcher.stream;
                 self.resume_progress_requests(stream);
             }
-        } else if watcher.next_revision < self.compact_revision {
+        } else if is_overtaken {
             self.cancel_compacted_watcher(slot, host);
         } else if stream_state.is_paused {
             self.block_watcher(slot);

@@ -10,7 +10,7 @@ use mainstay_types::limits::{
     WATCH_RECENT_REVISIONS_MAX,
 };
 
-use crate::event::SharedEventBatch;
+use crate::event::{NeedsHistory, SharedEventBatch};
 
 /// Batches of consecutive revisions, up to the newest.
 #[derive(Default)]
@@ -33,9 +33,6 @@ impl RecentBatches {
                 shared_batch.batch.revision,
                 "revisions are consecutive"
             );
-        }
-        if shared_batch.needs_history {
-            return self.clear();
         }
         self.bytes += shared_batch.memory_bytes();
         self.batches.push_back(shared_batch);
@@ -60,12 +57,13 @@ impl RecentBatches {
 
     /// Passes a bounded chunk of batches to `serve`, beginning at `start_revision`, which must be
     /// in the cache. `prepare` is called first for each batch to read its previous values, because
-    /// they count toward the size limit of the chunk.
+    /// they count toward the size limit of the chunk. A batch for which that fails gets a chunk of
+    /// its own, so that it does not hold up the earlier ones.
     pub(crate) fn with_chunk<Host: ?Sized>(
         &mut self,
         start_revision: i64,
         host: &mut Host,
-        mut prepare: impl FnMut(&mut SharedEventBatch, &mut Host),
+        mut prepare: impl FnMut(&mut SharedEventBatch, &mut Host) -> Result<(), NeedsHistory>,
         serve: impl FnOnce(&mut [SharedEventBatch], &mut Host),
     ) {
         let oldest_revision = self.oldest_revision().expect("the start revision is available");
@@ -78,10 +76,14 @@ impl RecentBatches {
         for shared_batch in batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX) {
             // The callbacks may grow the batch. Its new size is added back below.
             self.bytes -= shared_batch.memory_bytes();
-            prepare(shared_batch, host);
+            let has_failed = prepare(shared_batch, host).is_err();
+            if has_failed && batch_count > 0 {
+                self.bytes += shared_batch.memory_bytes();
+                break;
+            }
             batch_count += 1;
             chunk_bytes += shared_batch.memory_bytes();
-            if chunk_bytes >= WATCH_CATCHUP_BYTES_MAX {
+            if has_failed || chunk_bytes >= WATCH_CATCHUP_BYTES_MAX {
                 break;
             }
         }
@@ -89,14 +91,6 @@ impl RecentBatches {
         serve(&mut batches[..batch_count], host);
         self.bytes +=
             batches[..batch_count].iter().map(SharedEventBatch::memory_bytes).sum::<usize>();
-
-        // Otherwise, the watchers that could not be served would come back for the same batch.
-        if let Some(position) = batches[..batch_count].iter().rposition(|batch| batch.needs_history)
-        {
-            for evicted_batch in self.batches.drain(..=first_index + position) {
-                self.bytes -= evicted_batch.memory_bytes();
-            }
-        }
         self.evict_excess_batches();
     }
 }

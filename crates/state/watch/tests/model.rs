@@ -18,8 +18,8 @@ use mainstay_types::KeyRange;
 use mainstay_types::SplitMix64;
 use mainstay_watch::{
     CreateWatcher, EventBatch, EventDemand, EventKind, HistoryChunk, HistoryError, HistoryRead,
-    NeedsHistory, WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchReply,
-    WatchResponseHeader, WatchStreamId,
+    NeedsHistory, RowSource, WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig,
+    WatchReply, WatchResponseHeader, WatchStreamId,
 };
 
 const KEYS: [&str; 6] = ["a", "a/1", "a/2", "b", "b/1", "c"];
@@ -422,7 +422,11 @@ impl HubSimulation {
 
         let index = self.rng.below(self.host.reads.len() as u64) as usize;
         let read = self.host.reads.swap_remove(index);
-        let result = self.host.store.read_history(&read, &mut self.rng);
+        let result = if read.source == RowSource::Cache && self.rng.below(4) == 0 {
+            Err(HistoryError::NeedsDisk)
+        } else {
+            self.host.store.read_history(&read, &mut self.rng)
+        };
         self.hub.complete_history_read(read.id, result, &mut self.host);
     }
 

@@ -231,6 +231,10 @@ impl RuntimeHooks for RuntimeObserver {
         if let Some(bug) = &self.planted_bug {
             bug.lock().intercept_history(result);
         }
+        // A simulated disk has no page cache to miss.
+        if self.rng.lock().one_in(8) {
+            *result = Err(HistoryError::NeedsDisk);
+        }
     }
 
     fn tune(&self, setting: Tunable, default_value: u64) -> u64 {

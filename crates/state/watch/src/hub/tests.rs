@@ -788,10 +788,61 @@ fn large_previous_values_are_left_to_history_read() {
 
         fixture.host.prev_kv = Some(vec![0; WATCH_CATCHUP_BYTES_MAX].into());
         fixture.publish_puts(12, &["a"; 100]);
+        fixture.host.capacity = 1;
         fixture.hub.on_outbox_drained(STREAM);
         fixture.run_until_idle();
         assert_eq!(fixture.host.prev_kv_reads, 3);
         assert_eq!(fixture.host.reads.len(), 1);
-        assert_eq!(fixture.next_response(), None);
+        assert_eq!(fixture.host.outbox.len(), usize::from(is_lagging), "only revision 11 is sent");
     }
+}
+
+#[test]
+fn canceled_watchers_leave_no_reads_for_hung_disk() {
+    let mut fixture = HubFixture::new();
+    let mut disk_reads = Vec::new();
+    for number in 0..100 {
+        fixture.now += Duration::from_secs(1);
+        fixture.hub.open_stream(WatchStreamId(100 + number), fixture.now);
+        let request = CreateWatcher {
+            range: KeyRange::from_wire("a".into(), "b".into()),
+            start_revision: 6,
+            filters: WatchFilters::default(),
+            prev_kv: false,
+            progress_notify: false,
+            fragment: false,
+            watch_id: 0,
+        };
+        fixture.hub.create(WatchStreamId(100 + number), request, &mut fixture.host);
+        fixture.finish_round();
+        while fixture.hub.run_catch_up_step(&mut fixture.host) {}
+
+        let read = fixture.host.reads.pop().expect("the cache is tried");
+        fixture.hub.complete_history_read(read.id, Err(HistoryError::NeedsDisk), &mut fixture.host);
+        disk_reads.append(&mut fixture.host.reads);
+        fixture.hub.close_stream(WatchStreamId(100 + number));
+    }
+    assert_eq!(disk_reads.len(), 1);
+
+    let chunk = HistoryChunk { batches: Vec::new(), next_revision: 11 };
+    fixture.hub.complete_history_read(disk_reads[0].id, Ok(chunk), &mut fixture.host);
+    assert_eq!(fixture.host.reads, []);
+}
+
+#[test]
+fn compaction_does_not_cancel_watcher_that_waits_for_prev_kv() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.prev_kv = true);
+    fixture.host.should_fail_prev_kv_reads = true;
+    for revision in 11..=13 {
+        fixture.publish_puts(revision, &["a"]);
+    }
+    while fixture.hub.run_catch_up_step(&mut fixture.host) {}
+    let read = fixture.host.reads.pop().expect("the disk is asked");
+
+    // Compacted values need no disk.
+    fixture.host.should_fail_prev_kv_reads = false;
+    fixture.hub.complete_history_read(read.id, Err(HistoryError::Compacted(13)), &mut fixture.host);
+    while fixture.hub.run_catch_up_step(&mut fixture.host) {}
+    assert_eq!(fixture.next_response().expect("the events arrive").events().len(), 3);
 }
