@@ -363,5 +363,5 @@ sections:
       - name: bench
         claim: The generated tables of [the performance page](../reference/performance.md) are current
         command: .ci/shipped .ci/bench
-        needs: *go
+        needs: *tools
         work: {sections: '^# section .* took '}

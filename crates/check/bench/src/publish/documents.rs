@@ -11,7 +11,7 @@ use clap::ValueEnum as _;
 
 use super::charts::{Scale, render_chart};
 use super::results::{Provenance, SectionResult};
-use super::sections::{CHARTED_FAULTS, Chart, FAULTS_CHART, FAULTS_SECTION, Headline, SECTIONS};
+use super::sections::{Chart, EXCERPT_CHARTS, ExcerptChart, Headline, SECTIONS};
 use crate::measure::conditions::limits::Conditions;
 use crate::measure::figures::{Figures, format_number, parse_markdown_cell};
 use crate::measure::report::print_line;
@@ -65,19 +65,21 @@ pub(super) fn write(
         replace_block(&mut page, section.name, &paragraphs.join("\n\n"))?;
     }
 
-    write_file(&charts_dir.join(FAULTS_CHART.file_name), &render_faults_chart(&page)?)?;
+    for excerpt in &EXCERPT_CHARTS {
+        write_file(&charts_dir.join(excerpt.chart.file_name), &render_excerpt(excerpt, &page)?)?;
+    }
     write_file(&output_dir.join(PAGE_PATH), &page)?;
     write_file(&output_dir.join(README_PATH), &readme)
 }
 
-/// Draws the chart of the README from the table on the performance page. The repository keeps no
+/// Draws a chart from its table on the performance page. The repository keeps no
 /// other results, so this lets a test compare the two, and redraw the chart without measuring.
-fn render_faults_chart(page: &str) -> anyhow::Result<String> {
-    let Chart { title, measure, .. } = FAULTS_CHART;
-    let table = &page[find_block(page, FAULTS_SECTION)?];
+fn render_excerpt(excerpt: &ExcerptChart, page: &str) -> anyhow::Result<String> {
+    let Chart { title, measure, .. } = excerpt.chart;
+    let table = &page[find_block(page, excerpt.section)?];
 
     let mut figures = Figures::default();
-    for (row, label) in CHARTED_FAULTS {
+    for (row, label) in excerpt.rows {
         // A smoke run measures only some faults.
         let Some(values) = parse_markdown_cell(table, row, measure) else { continue };
         figures.add_run(label, Side::Mainstay, &[(measure, values.mainstay)]);
@@ -167,20 +169,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readme_chart_matches_published_table() {
+    fn excerpt_charts_match_published_tables() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
         let page = fs::read_to_string(root.join(PAGE_PATH)).unwrap();
-        let svg = render_faults_chart(&page).unwrap();
-        for (row, label) in CHARTED_FAULTS {
-            let escaped_label = label.replace('\'', "&apos;");
-            assert!(svg.contains(&escaped_label), "the table has no row {row}");
-        }
+        for excerpt in &EXCERPT_CHARTS {
+            let svg = render_excerpt(excerpt, &page).unwrap();
+            for (row, label) in excerpt.rows {
+                let escaped_label = label.replace('\'', "&apos;");
+                assert!(svg.contains(&escaped_label), "the table has no row {row}");
+            }
 
-        let path = root.join(CHARTS_DIR).join(FAULTS_CHART.file_name);
-        if std::env::var_os("UPDATE").is_some() {
-            fs::write(&path, &svg).unwrap();
+            let path = root.join(CHARTS_DIR).join(excerpt.chart.file_name);
+            if std::env::var_os("UPDATE").is_some() {
+                fs::write(&path, &svg).unwrap();
+            }
+            assert_eq!(fs::read_to_string(path).unwrap(), svg, "run this test with UPDATE=1");
         }
-        assert_eq!(fs::read_to_string(path).unwrap(), svg, "run this test with UPDATE=1");
     }
 
     #[test]

@@ -36,24 +36,48 @@ impl Section {
     }
 }
 
-/// The section whose table the chart in the README shows.
-pub(super) const FAULTS_SECTION: &str = "faults";
+/// A bar chart of selected rows, which is drawn from a section's table on the performance page.
+pub(super) struct ExcerptChart {
+    pub(super) section: &'static str,
+    pub(super) chart: Chart,
+    /// The names of the rows, and their labels in the chart.
+    pub(super) rows: &'static [(&'static str, &'static str)],
+}
 
-/// The chart in the README.
-pub(super) const FAULTS_CHART: Chart = Chart {
-    file_name: "faults.svg",
-    title: "Failed requests of etcd's Go client while one of three members is faulty",
-    measure: Measure::FailedWithAllEndpoints,
-};
-
-/// The rows of [`FAULTS_CHART`] and their labels. The last is a fault where Mainstay does not help.
-pub(super) const CHARTED_FAULTS: [(&str, &str); 6] = [
-    ("hung-leader", "Leader's disk hangs"),
-    ("hung-follower", "Follower's disk hangs"),
-    ("full-leader", "Leader's disk is full"),
-    ("isolated-leader", "Leader is cut off from peers"),
-    ("cut-leader-follower", "Follower is cut off from leader"),
-    ("paused-follower", "Follower's process freezes"),
+/// The first is the chart in the README. Each includes a fault where Mainstay does not help.
+pub(super) const EXCERPT_CHARTS: [ExcerptChart; 2] = [
+    ExcerptChart {
+        section: "kubernetes",
+        chart: Chart {
+            file_name: "kubernetes.svg",
+            title: "Failed creates in Kubernetes on bad disks, out of 360",
+            measure: Measure::FailedCreates,
+        },
+        rows: &[
+            ("slow-300ms", "All disks take 300 ms"),
+            ("slow-1s", "All disks take 1 s"),
+            ("slow-1.5s", "All disks take 1.5 s"),
+            ("slow-2s", "All disks take 2 s"),
+            ("hung-follower", "One hangs, local endpoints"),
+            ("hung-follower+all-endpoints", "One hangs, all endpoints"),
+        ],
+    },
+    ExcerptChart {
+        section: "faults",
+        chart: Chart {
+            file_name: "faults.svg",
+            title: "Failed requests of etcd's Go client while one of three members is faulty",
+            measure: Measure::FailedWithAllEndpoints,
+        },
+        rows: &[
+            ("hung-leader", "Leader's disk hangs"),
+            ("hung-follower", "Follower's disk hangs"),
+            ("full-leader", "Leader's disk is full"),
+            ("isolated-leader", "Leader is cut off from peers"),
+            ("cut-leader-follower", "Follower is cut off from leader"),
+            ("paused-follower", "Follower's process freezes"),
+        ],
+    },
 ];
 
 const REQUESTS_SIZE: &str = "--rounds 3 --seconds 10 --warm-up 0.5 --keys 10000";
@@ -62,7 +86,7 @@ const SMOKE_SIZE: &str = "--rounds 1 --seconds 0.3 --warm-up 0.1 --keys 1000";
 /// The sections in the order in which they are measured, with the most important ones first.
 ///
 /// Read workloads precede writes, because deleting the previous run's data can stall the disk.
-pub(super) const SECTIONS: [Section; 9] = [
+pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "one-member",
         scenario: "compare --tls --rows range@64,put@500/s,put@64,kube@1000/s",
@@ -174,7 +198,7 @@ pub(super) const SECTIONS: [Section; 9] = [
         }],
     },
     Section {
-        name: FAULTS_SECTION,
+        name: "faults",
         scenario: "faults",
         size: "--seconds 14",
         smoke_size: "--seconds 2 --only hung-follower,paused-leader",
@@ -196,6 +220,22 @@ pub(super) const SECTIONS: [Section; 9] = [
                 measure: Measure::FailedThroughHealthy,
             },
         ],
+    },
+    Section {
+        name: "kubernetes",
+        scenario: "kubernetes",
+        size: "--seconds 40",
+        smoke_size: "--seconds 2 --only slow-300ms",
+        charts: &[],
+        headlines: &[],
+    },
+    Section {
+        name: "slow-disks",
+        scenario: "slow-disks",
+        size: "--rounds 2 --seconds 20",
+        smoke_size: SMOKE_SIZE,
+        charts: &[],
+        headlines: &[],
     },
     Section {
         name: "hostile",
