@@ -89,7 +89,10 @@ impl ZeroFill {
         let lead_bytes_max = LEAD_BYTES_MAX.min(segment_bytes / 4);
         let start = self.filled_end.max(records.end);
         let lead_bytes = start - records.end;
-        let ideal_bytes = self.ideal_step_bytes().min(lead_bytes_max);
+        // This is how much a good disk writes in the time of a sync. The slower a disk is, the more
+        // a step hurts, and the more of the lead is used up first.
+        let ideal_bytes = (self.average_sync_micros * SPEED_MAX).max(STEP_BYTES_MIN);
+        let ideal_bytes = ideal_bytes.min(lead_bytes_max);
         // Even without any zeros, some syncs must go without a step, to measure the disk.
         let sync_count_min = if lead_bytes > 0 { SYNCS_PER_STEP_MIN } else { 3 };
         let is_due =
@@ -99,7 +102,8 @@ impl ZeroFill {
         }
 
         let safe_bytes = self.affordable_bytes.max(self.operation_micros() * SPEED_MIN);
-        let step_bytes = ideal_bytes.min(safe_bytes.max(STEP_BYTES_MIN));
+        let useful_bytes = self.average_write_bytes * SYNCS_PER_STEP_MAX;
+        let step_bytes = ideal_bytes.min(useful_bytes.min(safe_bytes).max(STEP_BYTES_MIN));
 
         // A step that ended within a block would leave that block unwritten.
         let end = start + step_bytes;
@@ -108,12 +112,6 @@ impl ZeroFill {
         self.syncs_since_step = 0;
         self.unmeasured_step_bytes = Some(self.filled_end - start);
         Some(start..self.filled_end)
-    }
-
-    /// Returns the size of a step on a disk with a good bandwidth.
-    fn ideal_step_bytes(&self) -> u64 {
-        let useful_bytes = self.average_write_bytes * SYNCS_PER_STEP_MAX;
-        useful_bytes.min(self.average_sync_micros * SPEED_MAX).max(STEP_BYTES_MIN)
     }
 
     /// Returns the duration of one operation of the disk. A single slow sync says little.
@@ -183,12 +181,15 @@ mod tests {
 
     #[test]
     fn disk_that_turns_slow_finds_zeros() {
-        let mut segment = TestSegment::default();
-        segment.write(2_000, 1_000, FAST_DISK);
+        // The second log is too young to have the full lead.
+        for (earlier_write_count, write_bytes) in [(2_000, 60_000), (200, 5_000)] {
+            let mut segment = TestSegment::default();
+            segment.write(earlier_write_count, 1_000, FAST_DISK);
 
-        let slow_disk = TestDisk { operation_micros: 2_000_000, ..FAST_DISK };
-        let durations = segment.write(100, 60_000, slow_disk);
-        assert_eq!(count_slow_syncs(&durations[1..], slow_disk), 0);
+            let slow_disk = TestDisk { operation_micros: 2_000_000, ..FAST_DISK };
+            let durations = segment.write(100, write_bytes, slow_disk);
+            assert_eq!(count_slow_syncs(&durations[1..], slow_disk), 0);
+        }
     }
 
     #[test]
