@@ -17,6 +17,7 @@ mod gradual_truncate;
 pub mod heap;
 mod lock;
 mod memory;
+mod open_directory;
 mod owner;
 mod panics;
 mod process_times;
@@ -34,6 +35,7 @@ pub use disk::{OsDisk, OsFile, sync_directory, sync_directory_if_supported};
 pub use exit_hook::set_exit_hook;
 pub use file_stamp::{FileReloader, FileStamp};
 pub use memory::{ProcessMemory, memory_limit};
+pub use open_directory::OpenDirectory;
 pub use owner::{create_private_directory, create_private_file, inherit_owner};
 pub use panics::{
     ContainedPanic, contain_panic, contain_panics_on_thread, contained_panic_count, exit_on_panic,

@@ -1,0 +1,134 @@
+//! Lets root work in a directory that belongs to a member's user.
+//!
+//! That user can replace any entry with a symbolic link at any moment, so a path that was checked
+//! may lead elsewhere when it is used. An open directory stays the same one.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FileType, Mode, OFlags, fstat, openat, readlinkat};
+
+use crate::owner::FILE_MODE;
+
+/// The kernel's limit for the symbolic links in one path (`MAXSYMLINKS`).
+const LINKS_MAX: u32 = 40;
+
+/// A directory whose entries can be changed without following a link that another user has planted.
+#[derive(Debug)]
+pub struct OpenDirectory {
+    file: File,
+    /// The descriptor's path in `/proc`.
+    path: PathBuf,
+}
+
+impl OpenDirectory {
+    /// Opens a directory. For root, a link in `path` must belong to root, or to the owner of its
+    /// target. The link then gives its owner no access that they lack.
+    ///
+    /// # Errors
+    /// Fails at any other link, or if the directory cannot be opened.
+    pub fn open(path: &Path) -> io::Result<OpenDirectory> {
+        let root = rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let directory = resolve(root, &std::path::absolute(path)?, &mut 0)?;
+        OpenDirectory::open_at(&directory, OsStr::new("."))
+    }
+
+    /// Opens a subdirectory.
+    ///
+    /// # Errors
+    /// Fails if `name` is a link, or cannot be opened.
+    pub fn open_subdirectory(&self, name: impl AsRef<OsStr>) -> io::Result<OpenDirectory> {
+        OpenDirectory::open_at(&self.file, name.as_ref())
+    }
+
+    fn open_at(parent: impl AsFd, name: &OsStr) -> io::Result<OpenDirectory> {
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(openat(parent, name, flags, Mode::empty())?);
+        // Unlike `self`, the process ID also works in a child.
+        let process_dir = Path::new("/proc").join(fs::read_link("/proc/self")?);
+        let path = process_dir.join("fd").join(file.as_raw_fd().to_string());
+        Ok(OpenDirectory { file, path })
+    }
+
+    /// Returns a short path that leads to this directory for as long as it is open.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the path of an entry. Use it only for calls that do not follow a link in its last
+    /// component, such as renaming, deleting or creating a directory, unless no other user can write
+    /// to this directory.
+    pub fn entry(&self, name: impl AsRef<Path>) -> PathBuf {
+        self.path.join(name)
+    }
+
+    /// Returns the descriptor, for example to lock or sync the directory.
+    pub fn as_file(&self) -> &File {
+        &self.file
+    }
+
+    /// Opens a regular file for reading.
+    ///
+    /// # Errors
+    /// Fails if `name` is a link or any other kind of file, or cannot be opened.
+    pub fn open_file(&self, name: impl AsRef<OsStr>) -> io::Result<File> {
+        // Opening a named pipe would block.
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(openat(&self.file, name.as_ref(), flags, Mode::empty())?);
+        if !file.metadata()?.is_file() {
+            return Err(io::Error::other("not a regular file"));
+        }
+        Ok(file)
+    }
+
+    /// Creates an empty file with mode 0600, in the place of any file or link with that name.
+    ///
+    /// # Errors
+    /// Fails if the old entry cannot be deleted, or the file cannot be created.
+    pub fn create_file(&self, name: impl AsRef<Path>) -> io::Result<File> {
+        let path = self.entry(name);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => File::options().read(true).write(true).create_new(true).mode(FILE_MODE).open(path),
+        }
+    }
+}
+
+/// Resolves `path` from `directory`, one component at a time.
+fn resolve(mut directory: OwnedFd, path: &Path, link_count: &mut u32) -> io::Result<OwnedFd> {
+    for name in path {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let entry = openat(&directory, name, flags, Mode::empty())?;
+        let status = fstat(&entry)?;
+        if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {
+            directory = entry;
+            continue;
+        }
+
+        *link_count += 1;
+        if *link_count > LINKS_MAX {
+            return Err(rustix::io::Errno::LOOP.into());
+        }
+        let target = readlinkat(&entry, "", Vec::new())?;
+        let target = Path::new(OsStr::from_bytes(target.as_bytes()));
+        directory = resolve(directory, target, link_count)?;
+
+        let link_owner = status.st_uid;
+        let is_trusted = link_owner == 0 || link_owner == fstat(&directory)?.st_uid;
+        if !is_trusted && rustix::process::geteuid().is_root() {
+            let message = format!(
+                "{} is a link of user {link_owner} to {}, which that user does not own. If it is \
+                 intended, give it to root with `chown -h root`",
+                name.display(),
+                target.display()
+            );
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+        }
+    }
+    Ok(directory)
+}
