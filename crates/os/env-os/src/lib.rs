@@ -1,6 +1,6 @@
 //! Implements the [`mainstay_env`] traits with system calls; see [`OsDisk`], [`OsClock`] and
 //! [`OsRng`]. Also handles signals, panics and resource limits, starting from [`prepare_process`],
-//! and groups the [`threads`] of a member.
+//! and groups the [`threads`] of a member. Command-line tools use [`GuardedDisk`].
 //!
 //! [`File::sync`](mainstay_env::File::sync) is `fdatasync`: it makes the data and the length
 //! durable, but not the timestamps. Files are created with mode 0600 and directories with 0700, as
@@ -14,12 +14,14 @@ mod disk;
 mod exit_hook;
 mod file_stamp;
 mod gradual_truncate;
+mod guarded_disk;
 pub mod heap;
 mod lock;
 mod memory;
 mod open_directory;
 mod owner;
 mod panics;
+mod path_resolver;
 mod process_times;
 mod read_file;
 mod rng;
@@ -34,6 +36,7 @@ pub use descriptors::{count_open_descriptors, descriptor_limit, spawn_child};
 pub use disk::{OsDisk, OsFile, sync_directory, sync_directory_if_supported};
 pub use exit_hook::set_exit_hook;
 pub use file_stamp::{FileReloader, FileStamp};
+pub use guarded_disk::{GuardedDisk, PinnedPath};
 pub use memory::{ProcessMemory, memory_limit};
 pub use open_directory::OpenDirectory;
 pub use owner::{create_private_directory, create_private_file, inherit_owner};
@@ -54,5 +57,7 @@ pub fn prepare_process() {
     mainstay_name_service::use_builtin_sources();
 }
 
+#[cfg(test)]
+mod link_tests;
 #[cfg(test)]
 mod tests;

@@ -6,17 +6,14 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
+use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, Mode, OFlags, fstat, openat, readlinkat};
+use rustix::fs::{Mode, OFlags, openat};
 
 use crate::owner::FILE_MODE;
-
-/// The kernel's limit for the symbolic links in one path (`MAXSYMLINKS`).
-const LINKS_MAX: u32 = 40;
+use crate::path_resolver::PathResolver;
 
 /// A directory whose entries can be changed without following a link that another user has planted.
 #[derive(Debug)]
@@ -33,8 +30,7 @@ impl OpenDirectory {
     /// # Errors
     /// Fails at any other link, or if the directory cannot be opened.
     pub fn open(path: &Path) -> io::Result<OpenDirectory> {
-        let root = rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        let directory = resolve(root, &std::path::absolute(path)?, &mut 0)?;
+        let directory = PathResolver::new(None).resolve(&std::path::absolute(path)?)?.target;
         OpenDirectory::open_at(&directory, OsStr::new("."))
     }
 
@@ -97,38 +93,4 @@ impl OpenDirectory {
             _ => File::options().read(true).write(true).create_new(true).mode(FILE_MODE).open(path),
         }
     }
-}
-
-/// Resolves `path` from `directory`, one component at a time.
-fn resolve(mut directory: OwnedFd, path: &Path, link_count: &mut u32) -> io::Result<OwnedFd> {
-    for name in path {
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let entry = openat(&directory, name, flags, Mode::empty())?;
-        let status = fstat(&entry)?;
-        if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {
-            directory = entry;
-            continue;
-        }
-
-        *link_count += 1;
-        if *link_count > LINKS_MAX {
-            return Err(rustix::io::Errno::LOOP.into());
-        }
-        let target = readlinkat(&entry, "", Vec::new())?;
-        let target = Path::new(OsStr::from_bytes(target.as_bytes()));
-        directory = resolve(directory, target, link_count)?;
-
-        let link_owner = status.st_uid;
-        let is_trusted = link_owner == 0 || link_owner == fstat(&directory)?.st_uid;
-        if !is_trusted && rustix::process::geteuid().is_root() {
-            let message = format!(
-                "{} is a link of user {link_owner} to {}, which that user does not own. If it is \
-                 intended, give it to root with `chown -h root`",
-                name.display(),
-                target.display()
-            );
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
-        }
-    }
-    Ok(directory)
 }

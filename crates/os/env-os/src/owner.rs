@@ -4,43 +4,57 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 
+use rustix::fs::{Stat, fstat, stat};
 use rustix::thread::{CapabilitySet, capabilities};
 
 /// Mode of new files (etcd, `fileutil.PrivateFileMode`).
 pub(crate) const FILE_MODE: u32 = 0o600;
 /// Mode of new directories (etcd, `fileutil.PrivateDirMode`).
-const DIRECTORY_MODE: u32 = 0o700;
+pub(crate) const DIRECTORY_MODE: u32 = 0o700;
 
 /// Changes the owner of a newly created file or directory to the owner of its parent directory.
 /// Does nothing unless the process runs as root.
 pub fn inherit_owner(file: &File) {
-    if rustix::process::geteuid().is_root() {
+    if can_give_files_away() {
         // Errors are ignored, because some file systems do not support ownership.
-        let _ = chown_to_parent_owner(file);
+        let _ = stat_parent(file).and_then(|parent| chown_to_parent_owner(file, &parent));
     }
 }
 
-fn chown_to_parent_owner(file: &File) -> io::Result<()> {
-    // Without this capability, root could no longer open the file after changing its owner.
-    if !capabilities(None)?.effective.contains(CapabilitySet::DAC_OVERRIDE) {
-        return Ok(());
+/// Like [`inherit_owner`], for a file that was created in the open directory `parent`.
+pub(crate) fn inherit_owner_from(parent: BorrowedFd<'_>, file: &File) {
+    if can_give_files_away()
+        && let Ok(parent) = fstat(parent)
+    {
+        let _ = chown_to_parent_owner(file, &parent);
     }
+}
 
+fn can_give_files_away() -> bool {
+    // Without this capability, root could no longer open the file after changing its owner.
+    rustix::process::geteuid().is_root()
+        && capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::DAC_OVERRIDE))
+}
+
+fn stat_parent(file: &File) -> io::Result<Stat> {
     // Use the descriptor's resolved path. The other user could have planted a symbolic link in the
     // original path to redirect the file into a directory that root owns.
     let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-    let parent_metadata = fs::metadata(path.parent().unwrap_or(&path))?;
+    Ok(stat(path.parent().unwrap_or(&path))?)
+}
+
+fn chown_to_parent_owner(file: &File, parent: &Stat) -> io::Result<()> {
     let metadata = file.metadata()?;
     let is_hard_linked = metadata.is_file() && metadata.nlink() > 1;
-    if parent_metadata.uid() == 0 || metadata.uid() != 0 || is_hard_linked {
+    if parent.st_uid == 0 || metadata.uid() != 0 || is_hard_linked {
         return Ok(());
     }
 
-    fchown(file, Some(parent_metadata.uid()), Some(parent_metadata.gid()))
+    fchown(file, Some(parent.st_uid), Some(parent.st_gid))
 }
 
 /// Creates a file with mode 0600, or truncates an existing one, and opens it for writing.
