@@ -31,8 +31,8 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Another cluster writes to the archive of {{ $labels.job }}.
-      description: etcdctl archive status lists both timelines. Stop one cluster, or give it another URL.
+      summary: Another timeline in the archive of {{ $labels.job }} blocks a restore with --latest.
+      description: Run etcdctl archive status. Prune an abandoned timeline, or give another cluster its own URL.
   - alert: EtcdArchiveBaseOld
     expr: time() - max by (job) (mainstay_archive_base_timestamp_seconds) > 2 * 86400
     for: 1h

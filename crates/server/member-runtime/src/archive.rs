@@ -24,7 +24,7 @@ mainstay_metrics::declare! {
     pub struct ArchiveStats {
         /// 1 on the member that writes the archive.
         active: Gauge = "mainstay_archive_active",
-        /// 1 while another cluster writes to the same URL.
+        /// 1 while another timeline keeps `--latest` from restoring this cluster.
         conflict: Gauge = "mainstay_archive_conflict",
         /// Number of the timeline with this member's history; 0 while there is none.
         timeline: Gauge = "mainstay_archive_timeline",
@@ -144,11 +144,12 @@ impl ArchiveLink {
 
         self.stats.active.set(archiver.is_writing().into());
         self.stats.timeline.set(position.map_or(0, |position| position.timeline).into());
-        self.stats.conflict.set(archiver.has_conflict().into());
     }
 
     /// Updates the metrics from the most recent listing of the archive store.
     pub fn update_base_snapshot_metrics(&self, keeper: &ArchiveKeeper) {
+        self.stats.conflict.set(keeper.has_conflict().into());
+
         let timeline_id = keeper.timeline_id();
         let unix_ms = keeper.restorable_time_limit();
         *self.restorable_max.lock() = TimelinePoint { timeline_id, unix_ms };

@@ -179,9 +179,8 @@ pub struct Archiver {
     watched_progress: Option<ObservedProgress>,
     /// An index permanently missing from the WAL. Timelines that end before it cannot be continued.
     lost_index: u64,
-    /// The last serial number of every other timeline, as of the last scan.
-    other_timeline_ends: BTreeMap<u32, u64>,
-    has_conflict: bool,
+    /// The last serial number of every newer timeline, as of the last scan.
+    newer_timeline_ends: BTreeMap<u32, u64>,
     undecryptable_end: Option<UndecryptableTimelineEnd>,
     /// The timeline of the most recent position, or 0 if there has been none.
     last_timeline: u32,
@@ -217,8 +216,7 @@ impl Archiver {
             paused_until: Duration::ZERO,
             watched_progress: None,
             lost_index: 0,
-            other_timeline_ends: BTreeMap::new(),
-            has_conflict: false,
+            newer_timeline_ends: BTreeMap::new(),
             undecryptable_end: None,
             last_timeline: 0,
             is_stopping: false,
@@ -237,11 +235,6 @@ impl Archiver {
         let has_written_recently =
             self.clock.now() - self.last_progress_at < self.settings.interval + 2 * IDLE_INTERVAL;
         has_written_recently && self.position.as_ref().is_some_and(|position| position.is_active)
-    }
-
-    /// Returns whether another timeline is growing, which means that two clusters share the store.
-    pub fn has_conflict(&self) -> bool {
-        self.has_conflict
     }
 
     /// Performs the work that is due, and returns whether to call this again immediately.
@@ -624,8 +617,7 @@ impl Archiver {
         Ok(Some(mark))
     }
 
-    /// Lists all timelines, to find where this member's timeline ends and whether any other is
-    /// growing.
+    /// Finds where this member's timeline ends, and whether a newer one continues its history.
     fn scan_timelines(&mut self) -> Result<(), ArchiveError> {
         let Some(position) = self.position.clone() else { return Ok(()) };
         let scan_start = ScanTime { monotonic: self.clock.now(), wall: self.clock.wall() };
@@ -634,20 +626,14 @@ impl Archiver {
             self.continue_timeline(listing)?;
         }
 
-        let mut other_timeline_ends = BTreeMap::new();
-        self.has_conflict = false;
-        for number in self.archive.timelines()?.into_iter().rev().take(TIMELINES_MAX) {
-            // Only the active member watches older timelines.
-            if number == position.timeline || (number < position.timeline && !position.is_active) {
-                continue;
-            }
-
+        let mut newer_timeline_ends = BTreeMap::new();
+        let newest_numbers = self.archive.timelines()?.into_iter().rev().take(TIMELINES_MAX);
+        for number in newest_numbers.filter(|number| *number > position.timeline) {
             let mut listing = TimelineListing::read_log(&self.archive, number)?;
             let Some(serial) = listing.last_serial() else { continue };
-            let previous_serial = self.other_timeline_ends.get(&number).copied();
 
             // If two timelines contain the same history, the newer one is continued.
-            if number > position.timeline && previous_serial != Some(serial) {
+            if self.newer_timeline_ends.get(&number) != Some(&serial) {
                 match self.try_adopt_timeline(&mut listing) {
                     Ok(HistoryMatch::Same) => break,
                     Ok(_) => {}
@@ -655,13 +641,10 @@ impl Archiver {
                     Err(_) => continue,
                 }
             }
-
-            self.has_conflict |=
-                previous_serial.is_some_and(|previous_serial| previous_serial < serial);
-            other_timeline_ends.insert(number, serial);
+            newer_timeline_ends.insert(number, serial);
         }
 
-        self.other_timeline_ends = other_timeline_ends;
+        self.newer_timeline_ends = newer_timeline_ends;
         self.last_scan = Some(scan_start);
         Ok(())
     }

@@ -26,7 +26,7 @@ pub struct ArchiveHealth {
     pub newest_base: u64,
     /// When the last verification succeeded, unless one has failed since.
     pub verified_at: u64,
-    /// Whether another cluster writes to the same archive.
+    /// Whether another timeline keeps a restore of the latest state from choosing this one.
     pub has_conflict: bool,
 }
 
@@ -36,8 +36,8 @@ pub enum ArchiveProblem {
     /// The restorable time is old or unknown.
     #[error("recent writes are not known to be restorable from the archive")]
     Behind,
-    /// Two timelines are growing.
-    #[error("another cluster writes to the archive")]
+    /// A restore of the latest state would not choose the cluster's timeline.
+    #[error("--latest cannot be restored because of another timeline")]
     Conflict,
     /// New base snapshots are not being stored.
     #[error("the archive has had no new base for two days")]
@@ -55,7 +55,10 @@ impl ArchiveProblem {
                 "The store is failing, an object is damaged, a verification has failed, or the \
                  cluster is stopped or has no quorum."
             }
-            ArchiveProblem::Conflict => "Both clusters use the same --archive-url.",
+            ArchiveProblem::Conflict => {
+                "A restored cluster was abandoned and has left its timeline, or another cluster \
+                 uses the same --archive-url and needs its own."
+            }
             ArchiveProblem::BaseOld => {
                 "The archive keeps growing, and a restore takes longer every day."
             }
@@ -69,7 +72,7 @@ impl ArchiveProblem {
     pub fn remedy(self) -> &'static str {
         match self {
             ArchiveProblem::Behind | ArchiveProblem::BaseOld => "etcdctl events",
-            ArchiveProblem::Conflict => "Give each cluster its own URL.",
+            ArchiveProblem::Conflict => "etcdctl archive status",
             ArchiveProblem::NotVerified => "etcdctl archive verify",
         }
     }

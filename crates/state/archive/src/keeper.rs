@@ -32,8 +32,10 @@ use crate::error::ArchiveError;
 use crate::listing::{LogReader, LogSegment, TimelineListing};
 use crate::names::{self, BaseSnapshotName, FailedVerification};
 use crate::read_back::ReadBackChecker;
+use crate::replay::ReplayTarget;
 use crate::source::{ArchiveSettings, ArchiveSource, DatabaseImage};
 use crate::store::ListedObject;
+use crate::timeline::TimelineSet;
 
 /// Interval between maintenance passes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -172,6 +174,7 @@ pub struct ArchiveKeeper {
     base_backoff: Option<UploadBackoff>,
     /// The check of the base snapshot that covers the start of the retention period.
     oldest_retained_check: Option<SnapshotCheckResult>,
+    has_conflict: bool,
 }
 
 impl ArchiveKeeper {
@@ -207,6 +210,7 @@ impl ArchiveKeeper {
             failed_read_back_count: 0,
             base_backoff: None,
             oldest_retained_check: None,
+            has_conflict: false,
         }
     }
 
@@ -218,6 +222,12 @@ impl ArchiveKeeper {
     /// Returns the upper limit of the timeline's restorable time, in Unix milliseconds.
     pub fn restorable_time_limit(&self) -> u64 {
         self.listed_until.min(self.readable_until)
+    }
+
+    /// Returns whether another timeline keeps a restore of the latest state from choosing this one.
+    /// Only the active member checks that.
+    pub fn has_conflict(&self) -> bool {
+        self.has_conflict
     }
 
     /// Returns the objects of the timeline, as listed by the last maintenance pass.
@@ -279,6 +289,7 @@ impl ArchiveKeeper {
             // monitoring prefers the restorable time that the writer reports.
             self.readable_until = u64::MAX;
             self.failed_read_back_count = 0;
+            self.has_conflict = false;
             return health_result;
         }
         if !has_base_snapshot && !listing.bases.is_empty() {
@@ -287,24 +298,59 @@ impl ArchiveKeeper {
             return health_result;
         }
 
-        // A failure of one task must not keep the others from running.
-        let check_result = self.check_restorable(&listing, position);
+        self.maintain_timeline(&listing, position).and(health_result)
+    }
+
+    /// Runs the tasks of the active member. A failure of one does not keep the others from running.
+    fn maintain_timeline(
+        &mut self,
+        listing: &TimelineListing,
+        position: &TimelinePosition,
+    ) -> Result<(), ArchiveError> {
+        let conflict_result = self.check_conflict(listing);
+        let check_result = self.check_restorable(listing, position);
         let needs_reencryption = matches!(
             check_result,
             Ok(SnapshotEncryptionStatus::Outdated)
                 | Err(ArchiveError::Locked { is_access_denied: false, .. })
         );
         let snapshot_result =
-            self.create_base_snapshot_if_due(&listing, position, needs_reencryption);
-        let merge_result = self.merge_log_objects(&listing);
-        let cleanup_result = self.delete_merged_originals(&listing);
+            self.create_base_snapshot_if_due(listing, position, needs_reencryption);
+        let merge_result = self.merge_log_objects(listing);
+        let cleanup_result = self.delete_merged_originals(listing);
         // Delete old objects only if the newest ones are intact. They may otherwise be the last
         // good copy.
         let expiry_result = check_result.and_then(|_| {
-            self.delete_expired_objects(&listing, position)
-                .and(self.delete_expired_timelines(&listing))
+            self.delete_expired_objects(listing, position)
+                .and(self.delete_expired_timelines(listing))
         });
-        snapshot_result.and(expiry_result).and(merge_result).and(cleanup_result).and(health_result)
+        snapshot_result
+            .and(expiry_result)
+            .and(merge_result)
+            .and(cleanup_result)
+            .and(conflict_result)
+    }
+
+    /// Records whether a restore of the latest state would fail to choose this timeline.
+    fn check_conflict(&mut self, listing: &TimelineListing) -> Result<(), ArchiveError> {
+        // No restore can choose a timeline without a base, which its restorable time already shows.
+        if listing.bases.is_empty() || self.archive.timelines()? == [listing.number] {
+            self.has_conflict = false;
+            return Ok(());
+        }
+
+        let mut timelines = TimelineSet::read(&self.archive)?;
+        // A failure to read this timeline says nothing about the others.
+        if let Some(index) =
+            timelines.failures.iter().position(|(number, _)| *number == listing.number)
+        {
+            let (_, error) = timelines.failures.swap_remove(index);
+            return Err(error);
+        }
+
+        let choice = timelines.choose(ReplayTarget::Latest, None);
+        self.has_conflict = !choice.is_ok_and(|timeline| timeline.listing.number == listing.number);
+        Ok(())
     }
 
     /// Reads back what a restore needs, and limits the restorable time if that fails. Damage is

@@ -54,7 +54,9 @@ pub use standby::Standby;
 pub use store::{
     ArchiveCipher, ArchiveStore, ArchiveStoreError, ENCRYPTION_MAGIC, ListedObject, NoEncryption,
 };
-pub use timeline::{Timeline, choose_newest_timeline, choose_timeline, is_timeline_superseded};
+pub use timeline::{
+    Timeline, TimelineSet, choose_newest_timeline, choose_timeline, is_timeline_superseded,
+};
 pub use verify::{VerificationReport, VerificationScope, verify};
 
 /// Formats Unix milliseconds as an RFC 3339 timestamp, saturating at the latest supported date.

@@ -85,13 +85,49 @@ pub enum ReplayError {
     NotCovered(ReplayTarget, Vec<String>),
     /// Several timelines contain the target. Includes their descriptions.
     #[error(
-        "several timelines contain {0}; choose one with --timeline: {timelines}",
-        timelines = join_descriptions(.1)
+        "several timelines contain {0}; choose one with --timeline: {timelines}{hint}",
+        timelines = join_descriptions(.1),
+        hint = ambiguous_hint(*.0)
     )]
     Ambiguous(ReplayTarget, Vec<String>),
-    /// An older timeline was written more recently than the newest. Includes both descriptions.
-    #[error("two histories were written at the same time: {}", join_descriptions(.0))]
-    Forked(Vec<String>),
+    /// An older timeline was written more recently than the newest. Either two clusters share the
+    /// archive, or a restored cluster was abandoned and the original one has continued.
+    #[error(
+        "several timelines contain the latest state: {}. Timeline {last_written} was written last. \
+         If that is the history to keep, restore it with --timeline {last_written}. Once no \
+         cluster writes timeline {newest} or needs its data, delete it: etcdctl archive prune \
+         --timeline {newest} --apply",
+        join_descriptions(descriptions)
+    )]
+    Forked {
+        /// A description of each timeline that contains the latest state.
+        descriptions: Vec<String>,
+        /// The number of the timeline that was written last.
+        last_written: u32,
+        /// The highest number of these timelines.
+        newest: u32,
+    },
+    /// A timeline contains the target, but a newer one cannot be read.
+    #[error(
+        "timeline {unreadable} cannot be read, and may also contain {target}: pass --timeline \
+         {readable} to use the older one, or provide the missing keys or access. If its data is \
+         not needed, delete it: etcdctl archive prune --timeline {unreadable} --apply"
+    )]
+    NewerUnreadable {
+        /// The requested state.
+        target: ReplayTarget,
+        /// The number of the newer timeline.
+        unreadable: u32,
+        /// The number of the timeline that contains the target.
+        readable: u32,
+    },
+    /// The timeline with this number, which a standby follows, has been deleted.
+    #[error(
+        "this standby follows timeline {0}, which can no longer be restored from the archive: see \
+         etcdctl archive status. To follow another timeline, stop the standby and move its data \
+         directory aside"
+    )]
+    TimelineGone(u32),
     /// A log object is missing or damaged.
     #[error(
         "{error}; this timeline can be restored up to {} (revision {}){}",
@@ -170,6 +206,13 @@ fn not_covered_hint(target: ReplayTarget) -> &'static str {
         ReplayTarget::Time(_) => {
             ". The end of an idle cluster lags by up to 10 s; --latest gives that end"
         }
+        _ => "",
+    }
+}
+
+fn ambiguous_hint(target: ReplayTarget) -> &'static str {
+    match target {
+        ReplayTarget::Latest => ". If two clusters write to this archive, give each its own URL",
         _ => "",
     }
 }

@@ -144,19 +144,20 @@ impl Standby {
     /// followed.
     fn scan_timelines(&mut self) -> Result<(), ReplayError> {
         let cursor = self.replay.as_ref().map(ArchiveReplay::cursor);
-        let timeline = match cursor {
-            Some(cursor) => self.find_timeline_to_follow(cursor)?,
-            None => match choose_newest_timeline(&self.archive)? {
-                Some((timeline, highest_revision)) => {
-                    self.highest_revision = highest_revision;
-                    Some(timeline)
-                }
-                None => None,
-            },
+        let empty_archive_error = || ReplayError::NotCovered(ReplayTarget::Latest, Vec::new());
+        let timeline = &if let Some(cursor) = cursor {
+            let Some(timeline) = self.find_timeline_to_follow(cursor)? else {
+                self.has_conflict = self.detect_conflict(cursor.timeline)?;
+                return Err(ReplayError::TimelineGone(cursor.timeline));
+            };
+            timeline
+        } else {
+            let (timeline, highest_revision) =
+                choose_newest_timeline(&self.archive)?.ok_or_else(empty_archive_error)?;
+            self.highest_revision = highest_revision;
+            timeline
         };
-        let no_base_error = || ReplayError::NotCovered(ReplayTarget::Latest, Vec::new());
-        let timeline = timeline.as_ref().ok_or_else(no_base_error)?;
-        let base = timeline.newest_base().ok_or_else(no_base_error)?;
+        let base = timeline.newest_base().expect("only timelines with a base are chosen");
 
         let can_keep_database = |cursor: ReplayCursor| {
             let is_log_usable =
@@ -171,7 +172,7 @@ impl Standby {
         if let Some(replay) = &mut self.replay {
             replay.set_listing(&self.archive, &timeline.listing);
         }
-        self.has_conflict = self.detect_conflict(&timeline.listing)?;
+        self.has_conflict = self.detect_conflict(timeline.listing.number)?;
         self.last_scan_at = Some(self.clock.now());
         Ok(())
     }
@@ -205,12 +206,10 @@ impl Standby {
     }
 
     /// Returns whether another timeline may contain later writes than the followed one.
-    fn detect_conflict(&self, listing: &TimelineListing) -> Result<bool, ArchiveError> {
+    fn detect_conflict(&self, followed: u32) -> Result<bool, ArchiveError> {
         let mut other_timelines_written_at = 0;
-        for number in
-            self.archive.timelines()?.into_iter().filter(|number| *number != listing.number)
-        {
-            let margin_ms = if number > listing.number { CONFLICT_MARGIN_MS } else { 0 };
+        for number in self.archive.timelines()?.into_iter().filter(|number| *number != followed) {
+            let margin_ms = if number > followed { CONFLICT_MARGIN_MS } else { 0 };
             let written_at = TimelineListing::read_log(&self.archive, number)?.last_written_at();
             if written_at > 0 {
                 other_timelines_written_at =
@@ -221,7 +220,7 @@ impl Standby {
         // List the followed timeline last, so that slow requests cannot make it look stale.
         Ok(other_timelines_written_at > 0
             && other_timelines_written_at
-                > TimelineListing::read_log(&self.archive, listing.number)?.last_written_at())
+                > TimelineListing::read_log(&self.archive, followed)?.last_written_at())
     }
 
     /// Replaces the database with the newest base snapshot of a timeline.

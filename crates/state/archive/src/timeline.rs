@@ -43,6 +43,18 @@ impl Timeline {
         Ok(Some(Timeline { listing, last_object, warnings }))
     }
 
+    /// Like [`Timeline::read`], but a timeline with base snapshots and no log objects counts as
+    /// damaged rather than empty.
+    fn read_unless_empty(archive: &Archive, number: u32) -> Result<Option<Timeline>, ArchiveError> {
+        match Timeline::read(archive, number)? {
+            None if !archive.is_empty(number)? => {
+                let directory = names::directory_name(number, names::LOG_DIR);
+                Err(ArchiveError::store(&directory)(ArchiveStoreError::Missing))
+            }
+            timeline => Ok(timeline),
+        }
+    }
+
     /// Returns the time up to which all acknowledged writes are known to be restorable, in Unix
     /// milliseconds, or 0 if there is none. Members report the same time in their metrics.
     pub fn restorable_until(&self) -> u64 {
@@ -134,12 +146,73 @@ impl Timeline {
     }
 }
 
+/// All timelines of an archive, including those that cannot be read.
+///
+/// Restores choose their timeline with [`TimelineSet::choose`]. So do the checks that vouch for a
+/// restore, in the tools and in the member, which therefore fail whenever that choice does.
+#[derive(Debug, Default)]
+pub struct TimelineSet {
+    /// The readable timelines, in ascending order.
+    pub readable: Vec<Timeline>,
+    /// The numbers of the unreadable timelines with their errors, in ascending order.
+    pub failures: Vec<(u32, ArchiveError)>,
+    /// The newest unreadable timeline that may hold a state.
+    newest_unreadable: Option<u32>,
+}
+
+impl TimelineSet {
+    /// Reads the end of every timeline.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be listed.
+    pub fn read(archive: &Archive) -> Result<TimelineSet, ArchiveError> {
+        let mut timelines = TimelineSet::default();
+        for number in archive.timelines()? {
+            match Timeline::read_unless_empty(archive, number) {
+                Ok(timeline) => timelines.readable.extend(timeline),
+                Err(error) => {
+                    // A timeline without a base snapshot cannot hold a newer state.
+                    let is_stray = error.is_permanent()
+                        && archive.has_base(number).is_ok_and(|has_base| !has_base);
+                    if !is_stray {
+                        timelines.newest_unreadable = Some(number);
+                    }
+                    timelines.failures.push((number, error));
+                }
+            }
+        }
+        Ok(timelines)
+    }
+
+    /// Returns the timeline from which to restore `target`. `requested_number` is the `--timeline`
+    /// flag.
+    ///
+    /// # Errors
+    /// Fails like [`choose_timeline`], and if a newer timeline that cannot be read may also contain
+    /// the target.
+    pub fn choose(
+        &self,
+        target: ReplayTarget,
+        requested_number: Option<u32>,
+    ) -> Result<&Timeline, ReplayError> {
+        let timeline = choose_timeline(&self.readable, target, requested_number)?;
+        let readable = timeline.listing.number;
+        match self.newest_unreadable {
+            Some(unreadable) if unreadable > readable && requested_number.is_none() => {
+                Err(ReplayError::NewerUnreadable { target, unreadable, readable })
+            }
+            _ => Ok(timeline),
+        }
+    }
+}
+
 /// Returns the timeline that contains the target. `requested_number` is the `--timeline` flag.
 ///
 /// The latest state is in the newest timeline, unless an older one was written concurrently.
 ///
 /// # Errors
-/// Returns `NotCovered` if no timeline contains the target, and `Ambiguous` if several do.
+/// Returns `NotCovered` if no timeline contains the target, and `Ambiguous` or `Forked` if several
+/// do.
 pub fn choose_timeline(
     timelines: &[Timeline],
     target: ReplayTarget,
@@ -150,8 +223,6 @@ pub fn choose_timeline(
         .filter(|timeline| requested_number.is_none_or(|number| timeline.listing.number == number))
         .filter(|timeline| timeline.covers_target(target))
         .collect();
-    let describe_all =
-        |timelines: &[&Timeline]| timelines.iter().map(|timeline| timeline.describe()).collect();
 
     match candidates[..] {
         [timeline] => Ok(timeline),
@@ -161,11 +232,30 @@ pub fn choose_timeline(
         {
             Ok(newest)
         }
-        [] => Err(ReplayError::NotCovered(
-            target,
-            describe_all(&timelines.iter().collect::<Vec<_>>()),
-        )),
-        _ => Err(ReplayError::Ambiguous(target, describe_all(&candidates))),
+        [] => {
+            Err(ReplayError::NotCovered(target, timelines.iter().map(Timeline::describe).collect()))
+        }
+        _ => Err(explain_ambiguity(target, &candidates)),
+    }
+}
+
+/// Returns the error for several timelines, in ascending order, that all contain the target.
+fn explain_ambiguity(target: ReplayTarget, candidates: &[&Timeline]) -> ReplayError {
+    let descriptions = candidates.iter().map(|timeline| timeline.describe()).collect();
+    let last_written = candidates.iter().max_by_key(|timeline| timeline.last_object.bound.time);
+
+    match last_written.zip(candidates.last()) {
+        Some((last_written, newest))
+            if target == ReplayTarget::Latest
+                && last_written.listing.number != newest.listing.number =>
+        {
+            ReplayError::Forked {
+                descriptions,
+                last_written: last_written.listing.number,
+                newest: newest.listing.number,
+            }
+        }
+        _ => ReplayError::Ambiguous(target, descriptions),
     }
 }
 
@@ -173,23 +263,16 @@ pub fn choose_timeline(
 /// revision of all readable timelines. Returns `None` if the archive is empty.
 ///
 /// # Errors
-/// Fails if the store is unavailable, if the newest writes cannot be restored, or if two histories
-/// were written concurrently.
+/// Fails if the store is unavailable, if the newest writes cannot be restored, or if an older
+/// timeline was written after the newest one.
 pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64)>, ReplayError> {
     let mut newest_timeline = None::<Timeline>;
     let mut highest_revision = 0;
 
     for number in archive.timelines()?.into_iter().rev() {
-        let read_result = Timeline::read(archive, number);
         let Some(newest_timeline) = &newest_timeline else {
-            let mut timeline = match read_result? {
-                Some(timeline) => timeline,
-                None if archive.is_empty(number)? => continue,
-                // A timeline with base snapshots but no log objects is damaged rather than empty.
-                None => {
-                    let directory = names::directory_name(number, names::LOG_DIR);
-                    return Err(ArchiveError::store(&directory)(ArchiveStoreError::Missing).into());
-                }
+            let Some(mut timeline) = Timeline::read_unless_empty(archive, number)? else {
+                continue;
             };
 
             // The verification results must be readable, or a diverged base snapshot would be
@@ -210,7 +293,7 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
         };
 
         let newest_write_time = newest_timeline.listing.last_written_at();
-        match read_result {
+        match Timeline::read(archive, number) {
             // Ignore an unreadable older timeline. It may be in cold storage, or its key may be
             // retired.
             Err(_)
@@ -225,10 +308,7 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
                 if timeline.listing.last_written_at() > newest_write_time
                     && timeline.last_object.bound.time > newest_timeline.last_object.bound.time =>
             {
-                return Err(ReplayError::Forked(vec![
-                    timeline.describe(),
-                    newest_timeline.describe(),
-                ]));
+                return Err(explain_ambiguity(ReplayTarget::Latest, &[&timeline, newest_timeline]));
             }
             Ok(Some(timeline)) => {
                 highest_revision = highest_revision.max(timeline.last_object.bound.revision)

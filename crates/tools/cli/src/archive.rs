@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 /// The subcommands of `etcdctl archive`.
 #[derive(Debug, Subcommand)]
 pub enum ArchiveCommand {
-    /// List the time range that each timeline can restore, and check the newest one.
+    /// List the time range that each timeline can restore, and check the one that --latest uses.
     Status(ArchiveSourceArgs),
     /// Export the state at a point in time as a snapshot file.
     Export(ArchiveExportArgs),

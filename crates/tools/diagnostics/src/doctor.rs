@@ -255,6 +255,12 @@ impl ClusterFacts {
             RuleInput::Watchers if self.lacks_watchers => {
                 Some("a member did not report its watchers".to_owned())
             }
+            // Only the writer reads the archive back, and compares its timelines.
+            RuleInput::Archive
+                if self.find_positive_metric("mainstay_archive_active").is_none() =>
+            {
+                Some("no member reports that it writes the archive".to_owned())
+            }
             RuleInput::Mainstay | RuleInput::Archive | RuleInput::Traffic | RuleInput::Watchers => {
                 describe_missing_member(|member| member.is_mainstay || member.is_upstream)
             }

@@ -90,6 +90,7 @@ fn export_snapshot(
     let worst_alarm = alarms.iter().map(pb::AlarmMember::alarm).max();
     let max_revision = reader
         .timelines
+        .readable
         .iter()
         .map(|timeline| timeline.last_object.bound.revision)
         .max()
@@ -158,14 +159,8 @@ fn verify_timeline(
 ) -> anyhow::Result<()> {
     let reader = ArchiveReader::new(&args.source)?;
     let scratch = create_scratch_file(&args.scratch)?;
-    let timeline = reader.selected_timeline()?;
+    let timeline = reader.timeline_to_check()?;
     let start_time = context.clock.wall();
-
-    // Verifying an older timeline must not hide the fact that the newest one is unreadable.
-    ensure!(
-        args.source.timeline.is_some() || reader.is_newest(timeline),
-        "the newest timeline cannot be read"
-    );
 
     let scope = if args.all {
         VerificationScope::All

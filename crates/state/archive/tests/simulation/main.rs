@@ -192,17 +192,36 @@ fn point_in_time_replay_stops_at_last_entry_before_target_time() {
 }
 
 #[test]
-fn archiver_reports_conflict_while_two_clusters_write() {
+fn keeper_reports_conflict_while_two_clusters_write() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     sim.run(3, SECOND);
 
     sim.add_cluster(Vec::new(), Vec::new(), 1);
     sim.run(100, 2 * SECOND);
-    assert!(sim.clusters.iter().all(|cluster| cluster.nodes[0].archiver.has_conflict()));
+    assert!(sim.clusters.iter().all(|cluster| cluster.nodes[0].keeper.has_conflict()));
 
     sim.clusters.remove(0);
     sim.run(100, 2 * SECOND);
-    assert!(!sim.clusters[0].nodes[0].archiver.has_conflict());
+    assert!(!sim.clusters[0].nodes[0].keeper.has_conflict());
+}
+
+#[test]
+fn keeper_reports_conflict_until_abandoned_timeline_is_deleted() {
+    let mut sim = ArchiveSimulation::new(1, 3, 100 * HOUR);
+    let has_conflict = |sim: &ArchiveSimulation| {
+        sim.clusters[0].nodes.iter().any(|node| node.keeper.has_conflict())
+    };
+    sim.run(30, SECOND);
+    sim.add_cluster(Vec::new(), Vec::new(), 1);
+    sim.run(3, SECOND);
+    sim.clusters.pop();
+
+    sim.run(100, 6 * SECOND);
+    assert!(has_conflict(&sim));
+
+    sim.store.lock().objects.retain(|name, _| !name.starts_with("00000002/"));
+    sim.run(70, SECOND);
+    assert!(!has_conflict(&sim));
 }
 
 #[test]
@@ -455,7 +474,7 @@ fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
     sim.store.lock().objects = intact_objects;
     sim.commit(0);
     sim.run(2, SECOND);
-    assert!(matches!(choose_timeline_number(&sim), Err(ReplayError::Forked(_))));
+    assert!(matches!(choose_timeline_number(&sim), Err(ReplayError::Forked { .. })));
 }
 
 /// In contrast, an unrelated object that is named like a base snapshot triggers no upload.
@@ -534,7 +553,7 @@ fn standby_reports_conflict_if_it_follows_abandoned_timeline() {
 
     sim.clusters.pop();
     sim.run(100, 2 * SECOND);
-    assert!(matches!(start_standby(&sim).step(), Err(ReplayError::Forked(_))));
+    assert!(matches!(start_standby(&sim).step(), Err(ReplayError::Forked { .. })));
 
     cluster_standby.step().unwrap();
     drill_standby.step().unwrap();

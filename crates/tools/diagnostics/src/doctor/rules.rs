@@ -96,7 +96,7 @@ impl ClusterFacts {
     }
 
     /// Returns the first member on which `metric` is positive, and the metric's value.
-    fn find_positive_metric(&self, metric: &str) -> Option<(&InspectedMember, f64)> {
+    pub(super) fn find_positive_metric(&self, metric: &str) -> Option<(&InspectedMember, f64)> {
         self.cluster.members.iter().find_map(|member| {
             Some((member, member.metrics.get(metric).filter(|value| *value > 0.0)?))
         })

@@ -30,10 +30,12 @@ fn healthy_cluster_facts() -> ClusterFacts {
             counts_requests: true,
             ..Default::default()
         };
-        let metrics = ScrapedMetrics::parse(
+        let metrics = ScrapedMetrics::parse(&format!(
             "mainstay_disk_free_bytes 1e10\netcd_debugging_mvcc_compact_revision 7\n\
-             mainstay_archive_lag_seconds 1\nmainstay_archive_base_timestamp_seconds 1.8e9",
-        );
+             mainstay_archive_lag_seconds 1\nmainstay_archive_base_timestamp_seconds 1.8e9\n\
+             mainstay_archive_active {}",
+            u8::from(id == 3)
+        ));
 
         InspectedMember {
             id,
@@ -127,7 +129,7 @@ const FAULTS: &[FaultCase] = &[
     ("archive", "not known to be restorable", |facts| {
         set_last_member_metrics(facts, "mainstay_archive_lag_seconds 90\nmainstay_archive_active 1")
     }),
-    ("archive", "another cluster", |facts| {
+    ("archive", "another timeline", |facts| {
         set_last_member_metrics(facts, "mainstay_archive_conflict 1")
     }),
     ("archive", "no new base", |facts| facts.now_ms += 3 * 86_400_000),
@@ -316,7 +318,10 @@ fn every_doctor_rule_is_tested_and_documented() {
 
 #[test]
 fn doctor_reports_rule_as_unknown_when_data_is_missing() {
-    let cases: [FaultCase; 4] = [
+    let cases: [FaultCase; 5] = [
+        ("archive", "writes the archive", |facts| {
+            set_last_member_metrics(facts, "mainstay_archive_active 0")
+        }),
         ("damage", "m3", |facts| last_member(facts).is_mainstay = false),
         ("slow-sync", "m3", |facts| set_last_member_metrics(facts, "")),
         ("watchers", "watchers", |facts| facts.lacks_watchers = true),

@@ -96,7 +96,7 @@ fn select_requested_timeline<'a>(
             && args.until.is_none_or(|until| start_ms <= Some(until.0))
     };
     let candidates: Vec<Timeline> =
-        reader.timelines.iter().filter(overlaps_period).cloned().collect();
+        reader.timelines.readable.iter().filter(overlaps_period).cloned().collect();
     if args.source.timeline.is_some() || candidates.is_empty() {
         return reader.selected_timeline();
     }
@@ -107,6 +107,7 @@ fn select_requested_timeline<'a>(
     }
     reader
         .timelines
+        .readable
         .iter()
         .find(|timeline| timeline.listing.number == chosen_number)
         .context("the archive has no such timeline")

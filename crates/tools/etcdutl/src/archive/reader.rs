@@ -12,8 +12,7 @@ use indicatif::ProgressDrawTarget;
 use mainstay_apply::StateMachine;
 use mainstay_apply::quota::Quota;
 use mainstay_archive::{
-    Archive, ArchiveError, ArchiveReplay, ReplayProgress, ReplayTarget, Timeline, choose_timeline,
-    format_time,
+    Archive, ArchiveReplay, ReplayProgress, ReplayTarget, Timeline, TimelineSet, format_time,
 };
 use mainstay_backend::BackendOptions;
 use mainstay_cli::archive::{ArchiveSourceArgs, PointInTimeArgs, ScratchDirArgs};
@@ -91,7 +90,7 @@ pub(super) fn staleness_warning(replay: &ArchiveReplay, target: ReplayTarget) ->
 pub(super) fn create_scratch_file(scratch: &ScratchDirArgs) -> anyhow::Result<ScratchFile> {
     if let Some(directory) = &scratch.dir {
         // If this fails, creating the file below reports the error.
-        let _ = mainstay_env_os::create_private_directory(directory);
+        let _ = mainstay_env_os::GuardedDisk.create_dir_all(directory);
     }
     ScratchFile::new(scratch.dir.as_deref())
 }
@@ -113,10 +112,7 @@ pub(super) fn warn(message: impl std::fmt::Display) {
 pub(super) struct ArchiveReader {
     pub(super) archive: Archive,
     pub(super) disk: Arc<dyn Disk>,
-    /// The readable timelines, in ascending order.
-    pub(super) timelines: Vec<Timeline>,
-    /// The numbers of the timelines that have a base snapshot but cannot be read.
-    unreadable_timelines: Vec<u32>,
+    pub(super) timelines: TimelineSet,
     /// The timeline selected with `--timeline`.
     requested_timeline: Option<u32>,
 }
@@ -124,52 +120,36 @@ pub(super) struct ArchiveReader {
 impl ArchiveReader {
     pub(super) fn new(source: &ArchiveSourceArgs) -> anyhow::Result<ArchiveReader> {
         let archive = open_archive(source)?;
-        let mut timelines = Vec::new();
-        let mut failures = Vec::new();
-        for number in archive.timelines()? {
-            match Timeline::read(&archive, number) {
-                Err(error) => failures.push((number, error)),
-                Ok(timeline) => timelines.extend(timeline),
-            }
-        }
+        let mut timelines = TimelineSet::read(&archive)?;
 
         // An error is fatal if it affects the requested timeline, or if none is readable.
-        let is_fatal =
-            |(number, _): &(u32, _)| timelines.is_empty() || source.timeline == Some(*number);
-        if let Some(index) = failures.iter().rposition(is_fatal) {
-            let (_, error) = failures.swap_remove(index);
+        let is_fatal = |(number, _): &(u32, _)| {
+            timelines.readable.is_empty() || source.timeline == Some(*number)
+        };
+        if let Some(index) = timelines.failures.iter().rposition(is_fatal) {
+            let (_, error) = timelines.failures.swap_remove(index);
             return Err(error.into());
         }
-        ensure!(!timelines.is_empty(), "{} has no archive", archive_url(source)?);
+        ensure!(!timelines.readable.is_empty(), "{} has no archive", archive_url(source)?);
 
-        for (number, error) in &failures {
+        for (number, error) in &timelines.failures {
             warn(format_args!("timeline {number}: {error}"));
         }
-        for warning in timelines.iter().flat_map(|timeline| &timeline.warnings) {
+        for warning in timelines.readable.iter().flat_map(|timeline| &timeline.warnings) {
             warn(warning);
         }
 
-        // A timeline without a base snapshot cannot hold a newer state, so ignore its error.
-        let is_stray = |(number, error): &(u32, ArchiveError)| {
-            error.is_permanent() && archive.has_base(*number).is_ok_and(|has_base| !has_base)
-        };
-        let unreadable_timelines = failures
-            .iter()
-            .filter(|failure| !is_stray(failure))
-            .map(|(number, _)| *number)
-            .collect();
         Ok(ArchiveReader {
             archive,
             disk: Arc::new(OsDisk),
             timelines,
-            unreadable_timelines,
             requested_timeline: source.timeline,
         })
     }
 
     /// Returns the timeline selected with `--timeline`, or else the most recently written one.
     pub(super) fn selected_timeline(&self) -> anyhow::Result<&Timeline> {
-        let candidates = self.timelines.iter().filter(|timeline| {
+        let candidates = self.timelines.readable.iter().filter(|timeline| {
             self.requested_timeline.is_none_or(|number| number == timeline.listing.number)
         });
         candidates
@@ -177,21 +157,16 @@ impl ArchiveReader {
             .context("the archive has no such timeline")
     }
 
-    /// Returns whether `timeline` is newer than every unreadable timeline.
-    pub(super) fn is_newest(&self, timeline: &Timeline) -> bool {
-        self.unreadable_timelines.iter().all(|number| *number < timeline.listing.number)
-    }
-
     /// Returns the timeline from which to restore `target`.
     pub(super) fn choose_timeline(&self, target: ReplayTarget) -> anyhow::Result<&Timeline> {
-        let timeline = choose_timeline(&self.timelines, target, self.requested_timeline)?;
-        ensure!(
-            self.requested_timeline.is_some() || self.is_newest(timeline),
-            "a newer timeline that cannot be read may also contain {target}: pass --timeline \
-             {} to use the readable one",
-            timeline.listing.number
-        );
-        Ok(timeline)
+        Ok(self.timelines.choose(target, self.requested_timeline)?)
+    }
+
+    /// Returns the timeline that a check vouches for, which is the one that `--latest` restores.
+    pub(super) fn timeline_to_check(&self) -> anyhow::Result<&Timeline> {
+        // A mistyped `--timeline` gets its own error.
+        self.selected_timeline()?;
+        self.choose_timeline(ReplayTarget::Latest).context("--latest cannot be restored")
     }
 
     /// Loads the last base snapshot before `target` into the file `path`.
@@ -229,7 +204,7 @@ impl ArchiveReader {
         };
         if target == ReplayTarget::Latest
             && self.requested_timeline.is_none()
-            && let Some(older_timeline) = self.timelines.iter().rfind(has_higher_revision)
+            && let Some(older_timeline) = self.timelines.readable.iter().rfind(has_higher_revision)
         {
             warn(format_args!(
                 "the newest timeline has not reached the revisions of an older one, so its \

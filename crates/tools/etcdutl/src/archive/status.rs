@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{anyhow, bail};
 use mainstay_archive::{
-    Archive, ArchiveError, ArchiveHealth, ReplayTarget, Timeline, TimelineCause, choose_timeline,
-    format_time,
+    Archive, ArchiveError, ArchiveHealth, Timeline, TimelineCause, format_time,
 };
 use mainstay_cli::archive::ArchiveSourceArgs;
 use mainstay_cli::json::{Json, JsonObjectBuilder};
@@ -21,7 +20,7 @@ use crate::context::OutputFormat;
 const TABLE_HEADER: [&str; 8] =
     ["TIMELINE", "CLUSTER", "BEGAN", "FROM", "RESTORABLE TO", "REVISIONS", "BASES", "VERIFIED"];
 
-/// Lists the timelines. Fails if the selected one, by default the newest, is not a healthy backup.
+/// Lists the timelines. Fails unless `--latest` would choose one, and that is a healthy backup.
 pub(super) fn run(
     source: &ArchiveSourceArgs,
     context: &mut EtcdutlContext<'_>,
@@ -29,8 +28,7 @@ pub(super) fn run(
     // Read the clock first, so that a slow download does not count as lag.
     let now_ms = context.clock.wall().as_millis() as u64;
     let reader = ArchiveReader::new(source)?;
-    let selected_timeline = reader.selected_timeline()?;
-    let mut timelines: Vec<&Timeline> = reader.timelines.iter().collect();
+    let mut timelines: Vec<&Timeline> = reader.timelines.readable.iter().collect();
     timelines
         .retain(|timeline| source.timeline.is_none_or(|number| number == timeline.listing.number));
     let keys: Vec<KeyRequirements> =
@@ -41,11 +39,15 @@ pub(super) fn run(
         print_table(&timelines, &keys, context);
     }
 
-    let read_result = selected_timeline.read_back(&reader.archive, &*replay_progress());
+    let choice = reader.timeline_to_check();
+    let read_failure = choice.as_ref().ok().and_then(|timeline| {
+        let error = timeline.read_back(&reader.archive, &*replay_progress()).err()?;
+        Some((timeline.listing.number, error))
+    });
     if context.format == OutputFormat::Json {
         let objects = timelines.iter().zip(&keys).map(|(timeline, keys)| {
             let has_failed =
-                read_result.is_err() && timeline.listing.number == selected_timeline.listing.number;
+                read_failure.as_ref().is_some_and(|(number, _)| *number == timeline.listing.number);
             timeline_to_json(
                 timeline,
                 keys,
@@ -63,49 +65,35 @@ pub(super) fn run(
         ));
     }
 
-    ensure!(
-        source.timeline.is_some() || reader.is_newest(selected_timeline),
-        "the newest timeline cannot be read"
-    );
-    if let Err(error) = read_result {
+    if let Some((number, error)) = read_failure {
         let advice = match error {
             ArchiveError::Damaged { .. } => {
                 "; run etcdctl archive verify, which requests a new base"
             }
             _ => "",
         };
-        bail!(
-            "timeline {} is not known to be restorable: {error}{advice}",
-            selected_timeline.listing.number
-        );
+        bail!("timeline {number} is not known to be restorable: {error}{advice}");
     }
-    check_health(&reader.timelines, selected_timeline, now_ms)
-}
 
-fn check_health(
-    timelines: &[Timeline],
-    selected_timeline: &Timeline,
-    now_ms: u64,
-) -> anyhow::Result<()> {
-    let is_growing = |timeline: &Timeline| {
-        now_ms.saturating_sub(timeline.last_object.bound.time) <= ARCHIVE_LAG_SECONDS_MAX * 1000
-    };
     // A timeline that another one has replaced is expected to be old.
-    if !is_growing(selected_timeline)
-        && timelines
-            .iter()
-            .any(|other| other.last_object.bound.time > selected_timeline.last_object.bound.time)
-    {
+    let timeline = choice?;
+    if source.timeline.is_some() && is_replaced(timeline, &reader.timelines.readable, now_ms) {
         return Ok(());
     }
+    check_health(timeline, now_ms)
+}
 
-    let growing_timelines: Vec<Timeline> =
-        timelines.iter().filter(|timeline| is_growing(timeline)).cloned().collect();
+/// Returns whether a timeline has stopped growing, and another one has been written since.
+fn is_replaced(timeline: &Timeline, timelines: &[Timeline], now_ms: u64) -> bool {
+    let end_ms = timeline.last_object.bound.time;
+    now_ms.saturating_sub(end_ms) > ARCHIVE_LAG_SECONDS_MAX * 1000
+        && timelines.iter().any(|other| other.last_object.bound.time > end_ms)
+}
+
+fn check_health(timeline: &Timeline, now_ms: u64) -> anyhow::Result<()> {
     let health = ArchiveHealth {
-        restorable_until: selected_timeline.restorable_until(),
-        has_conflict: growing_timelines.len() > 1
-            && choose_timeline(&growing_timelines, ReplayTarget::Latest, None).is_err(),
-        ..selected_timeline.listing.health()
+        restorable_until: timeline.restorable_until(),
+        ..timeline.listing.health()
     };
     health.check(now_ms).map_err(|problem| {
         anyhow!("{problem}. {} Next: {}", problem.explanation(), problem.remedy())

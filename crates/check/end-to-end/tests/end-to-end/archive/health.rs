@@ -214,3 +214,74 @@ fn exceeded_archive_age_limits_are_reported_by_commands() {
 fn exceeded_archive_age_limits_are_reported_by_alerts() {
     check_age_limits(assert_alert);
 }
+
+const CONFLICT: ExpectedArchiveProblem = ExpectedArchiveProblem {
+    alert_name: "EtcdArchiveConflict",
+    message: "--latest cannot be restored",
+};
+
+/// Resumes the original cluster after a restore, and checks that `--latest` fails with `advice`,
+/// as do all checks, until the restored cluster's timeline is pruned.
+fn check_abandoned_timeline(
+    assert_health: HealthAssertion,
+    damage: fn(&ArchiveFixture),
+    advice: &str,
+) {
+    let fixture = ArchiveFixture::new();
+    let spec = fixture.archive_original_and_restored_cluster();
+    damage(&fixture);
+    let member = spec.run();
+    wait_until_restorable(&member);
+
+    for command in ["status", "verify", "export --latest latest.db"] {
+        let error = fixture.run_archive(command).expect_err(command);
+        assert!(error.contains(advice), "{command}: {error}");
+        assert!(error.contains("prune --timeline 2 --apply"), "{command}: {error}");
+    }
+    until("a conflict", || scrape_metric(&member, "mainstay_archive_conflict") == 1.0);
+    assert_health(&fixture, &member, Some(CONFLICT));
+    for command in
+        ["export --latest --timeline=1 1.db", "status --timeline=1", "verify --timeline=1"]
+    {
+        fixture.run_archive(command).expect(command);
+    }
+
+    fixture.run_archive("prune --timeline 2 --apply").expect("the advice works");
+    member.stop();
+    let member = spec.run();
+    wait_until_restorable(&member);
+    for command in ["export --latest latest.db", "verify"] {
+        fixture.run_archive(command).expect(command);
+    }
+    assert_health(&fixture, &member, None);
+}
+
+#[test]
+fn abandoned_timeline_is_reported_by_commands() {
+    check_abandoned_timeline(assert_command_reports, |_| {}, "restore it with --timeline 1");
+}
+
+#[test]
+#[ignore = "needs promtool"]
+fn abandoned_timeline_is_reported_by_alerts() {
+    check_abandoned_timeline(assert_alert, |_| {}, "restore it with --timeline 1");
+}
+
+#[test]
+fn newer_timeline_without_log_is_reported_by_commands() {
+    let remove_log = |fixture: &ArchiveFixture| {
+        fs::remove_dir_all(fixture.path("store/00000002/log")).expect("the directory is removed");
+    };
+    check_abandoned_timeline(assert_command_reports, remove_log, "timeline 2 cannot be read");
+}
+
+#[test]
+fn timeline_that_restored_cluster_has_replaced_is_not_reported() {
+    let fixture = ArchiveFixture::new();
+    fixture.archive_original_and_restored_cluster();
+    let member = fixture.member_spec("restored").run();
+    wait_until_restorable(&member);
+
+    fixture.run_archive("verify").unwrap();
+    assert_command_reports(&fixture, &member, None);
+}

@@ -218,6 +218,24 @@ impl ArchiveFixture {
         self.list_timelines()
     }
 
+    /// Archives a member as timeline 1, and its restored copy in the directory `restored` as
+    /// timeline 2. Both are left stopped. Returns the settings of the original.
+    fn archive_original_and_restored_cluster(&self) -> LaunchSpec {
+        let original_spec = self.member_spec("original");
+        let original = original_spec.run();
+        wait_until_restorable(&original);
+        original.stop();
+
+        let restored_spec = self.member_spec("restored");
+        self.run_archive("export --latest backup.db").expect("an export");
+        self.run_etcdutl(&format!("snapshot restore backup.db {}", restore_flags(&restored_spec)))
+            .expect("a restore");
+        let restored = restored_spec.run();
+        wait_until_restorable(&restored);
+        restored.stop();
+        original_spec
+    }
+
     /// Exports the archive at `revision`, and returns the hash of the exported keys.
     fn export_kv_hash(&self, revision: i64) -> Value {
         self.run_archive(&format!("export --to-revision={revision} --bump-revision=0 hashed.db"))

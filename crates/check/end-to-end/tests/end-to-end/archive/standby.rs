@@ -264,3 +264,30 @@ fn standby_promotion_requires_force_while_cluster_is_running() {
     standby.wait_for_log("ready to serve client requests");
     assert_eq!(run_etcdctl(&client_endpoint(&spec), "get key"), "key\nvalue\n");
 }
+
+#[test]
+fn standbys_explain_abandoned_timeline_before_and_after_it_is_pruned() {
+    let fixture = ArchiveFixture::new();
+    let original_spec = fixture.archive_original_and_restored_cluster();
+    let start_standby = |name: &str, message: &str| {
+        spawn_and_wait_for_log(&fixture.member_spec(name).flag("--archive-follow"), message)
+    };
+    let refusal = |name: &str| {
+        fixture.run_etcdutl(&format!("archive promote --data-dir={name}")).unwrap_err()
+    };
+    let _early_standby = start_standby("early", "has loaded a base");
+    let original = original_spec.run();
+    wait_until_restorable(&original);
+
+    let late_standby = start_standby("late", "failed to follow the archive");
+    let late_refusal = refusal("late");
+    fixture.run_archive("prune --timeline 2 --apply").unwrap();
+    let early_refusal = refusal("early");
+
+    assert!(
+        late_refusal.contains("Timeline 1 was written last")
+            && early_refusal.contains("follows timeline 2, which can no longer be restored"),
+        "{late_refusal}{early_refusal}"
+    );
+    late_standby.wait_for_log("has loaded a base");
+}
