@@ -42,4 +42,4 @@ pub use restore::{
 };
 pub use staging::{STAGING_DIR, STAGING_SUFFIX};
 pub use status::{SnapshotStatus, read_latest_revision, read_status};
-pub use unused_revision::choose_unused_revision;
+pub use unused_revision::{choose_unused_revision, describe_unraised_revision};

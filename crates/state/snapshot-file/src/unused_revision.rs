@@ -28,6 +28,16 @@ pub fn choose_unused_revision(highest_revision: i64, wall_time: Duration) -> i64
     highest_revision.saturating_add(bump_min).max(clock_revision).min(REVISION_MAX)
 }
 
+/// Returns the warning of a restore that continues at `revision` instead of an unused one. The
+/// caller adds the remedy, because the flags differ between commands.
+pub fn describe_unraised_revision(revision: i64) -> String {
+    format!(
+        "the restored cluster continues at revision {revision}, so watchers that have seen a later \
+         one miss changes until it has caught up. Under Kubernetes, new pods then stay Pending \
+         until the kubelets are restarted"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

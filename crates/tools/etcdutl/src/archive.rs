@@ -25,7 +25,7 @@ use mainstay_cli::json::{JsonObjectBuilder, message_fields};
 use mainstay_env::Clock as _;
 use mainstay_kube_objects::printable_text;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_snapshot_file::choose_unused_revision;
+use mainstay_snapshot_file::{choose_unused_revision, describe_unraised_revision};
 use mainstay_types::format_bytes;
 use mainstay_types::format_duration;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
@@ -101,6 +101,12 @@ fn export_snapshot(
     };
     replay.into_snapshot(new_revision)?;
     scratch.persist(file)?;
+    if new_revision == position.revision || new_revision < max_revision {
+        warn(format_args!(
+            "{}. To avoid this, export without --bump-revision",
+            describe_unraised_revision(new_revision)
+        ));
+    }
 
     let time = format_time(position.time);
     let file = file.display();

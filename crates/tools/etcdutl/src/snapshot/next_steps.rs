@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mainstay_snapshot_file::RestoreSummary;
+use mainstay_snapshot_file::{RestoreSummary, describe_unraised_revision};
 
 use crate::EtcdutlContext;
 
@@ -18,11 +18,6 @@ The snapshot is restored, but no member uses it yet:
   1. Stop all members. Under Kubernetes, stop all API servers too: their caches keep the old objects.
   2. Move the old data aside, and start etcd on the restored directory.";
 
-const REVISION_NOT_BUMPED_WARNING: &str = "\
-The revision moves back to that of the snapshot, and watchers miss changes until it has caught up.
-Under Kubernetes, new pods stay Pending until the kubelets are restarted. To avoid this, restore with
---bump-revision and --mark-compacted.";
-
 const OLD_MEMBERS_WARNING: &str = "\
 warning: the restored cluster reuses the IDs of the old one, so a member that still has its old data \
 could rejoin it and undo the restore. To prevent this, restore all members with a new \
@@ -32,7 +27,8 @@ pub(super) fn is_kubeadm_host(context: &EtcdutlContext<'_>) -> bool {
     KUBEADM_PATHS.iter().any(|path| matches!(context.disk.metadata(Path::new(path)), Ok(Some(_))))
 }
 
-/// Warns about alarms and old members. On a terminal, also explains how to use the restored data.
+/// Warns about alarms, old members and watchers. On a terminal, also explains how to use the
+/// restored data.
 pub(super) fn print_advice(
     context: &mut EtcdutlContext<'_>,
     data_dir: &Path,
@@ -48,6 +44,12 @@ pub(super) fn print_advice(
     if summary.may_accept_old_members {
         context.print_error(OLD_MEMBERS_WARNING);
     }
+    if summary.bumped_revision.is_none() {
+        context.print_error(&format!(
+            "warning: {}. To avoid this, restore with --bump-revision and --mark-compacted",
+            describe_unraised_revision(summary.latest_revision.main)
+        ));
+    }
     if !context.is_on_terminal() {
         return;
     }
@@ -58,9 +60,6 @@ pub(super) fn print_advice(
         GENERIC_STEPS.to_owned()
     };
     context.print_error(&format!("\n{steps}"));
-    if summary.bumped_revision.is_none() {
-        context.print_error(&format!("\n{REVISION_NOT_BUMPED_WARNING}"));
-    }
 }
 
 fn format_kubeadm_steps() -> String {

@@ -360,3 +360,36 @@ fn upstream_etcdutl_restores_decrypted_snapshot() {
     )
     .unwrap();
 }
+
+#[test]
+fn commands_that_keep_revision_warn_about_watchers_without_terminal() {
+    let fixture = ArchiveFixture::new();
+    let member = fixture.member_spec("m").run();
+    for value in 0..3 {
+        run_etcdctl(&member.endpoint(), &format!("put key {value}"));
+    }
+    fixture.wait_until_archived(4);
+    member.stop();
+
+    let export = |args: &str| fixture.archive_args(&format!("export --to-revision=2 {args}"));
+    let restore = |args: &str| format!("snapshot restore kept.db {args}");
+    let cases = [
+        ("etcdctl", export("--bump-revision=0 kept.db"), true),
+        ("etcdutl", export("--bump-revision=1 too-low.db"), true),
+        ("etcdutl", export("--bump-revision=9 higher.db"), false),
+        ("etcdctl", export("default.db"), false),
+        ("etcdutl", restore("--data-dir=a"), true),
+        ("etcdctl", restore("--data-dir=b"), true),
+        ("etcdutl", restore("--data-dir=c --bump-revision=auto --mark-compacted"), false),
+    ];
+    let wrong_cases = cases.iter().filter(|(binary, args, should_warn)| {
+        let mut command = Command::new(mainstay_binary(binary));
+        let output =
+            command.current_dir(fixture.directory.path()).args(args.split(' ')).output().unwrap();
+        let has_warning = |bytes| String::from_utf8_lossy(bytes).contains("miss changes");
+        assert!(output.status.success() && !has_warning(&output.stdout), "{args}: {output:?}");
+        has_warning(&output.stderr) != *should_warn
+    });
+    let wrong_cases: Vec<_> = wrong_cases.collect();
+    assert!(wrong_cases.is_empty(), "{wrong_cases:?}");
+}
