@@ -8,7 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mainstay_archive::{ArchiveStore, ArchiveStoreError, ListedObject, PROBE_OBJECT};
-use mainstay_env_os::{create_private_directory, create_private_file, inherit_owner};
+use mainstay_env::Disk;
+use mainstay_env_os::{GuardedDisk, OsDisk, PinnedPath, create_private_file, inherit_owner};
 use rustix::fs::{statfs, statvfs};
 
 /// Name prefix of temporary files that are still being written.
@@ -52,7 +53,7 @@ impl ArchiveStore for DirectoryStore {
             let is_unfinished =
                 entry.file_name().as_encoded_bytes().starts_with(UNFINISHED_PREFIX.as_bytes());
             if is_unfinished && age > Some(UNFINISHED_AGE_MAX) {
-                let _ = fs::remove_file(entry.path());
+                let _ = self.disk().remove_file(&entry.path());
             }
         }
 
@@ -104,7 +105,7 @@ impl ArchiveStore for DirectoryStore {
     }
 
     fn delete(&self, name: &str) -> Result<(), ArchiveStoreError> {
-        match fs::remove_file(self.root.join(name)) {
+        match self.disk().remove_file(&self.root.join(name)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
@@ -113,7 +114,8 @@ impl ArchiveStore for DirectoryStore {
         // stops at the first non-empty directory, for which `remove_dir` fails.
         let parents = Path::new(name).ancestors().skip(1).filter(|path| *path != Path::new(""));
         for parent in parents {
-            if fs::remove_dir(self.root.join(parent)).is_err() {
+            let directory = self.root.join(parent);
+            if self.with_stable_path(&directory, |path| fs::remove_dir(path)).is_err() {
                 break;
             }
         }
@@ -145,26 +147,49 @@ impl ArchiveStore for DirectoryStore {
 }
 
 impl DirectoryStore {
+    /// Returns the disk for changes. Root may run a tool on an archive of the member's user.
+    fn disk(&self) -> &'static dyn Disk {
+        if self.member_files.is_some() { &OsDisk } else { &GuardedDisk }
+    }
+
+    /// Pins a directory, unless a member uses this store.
+    fn pin_for_tool(&self, directory: &Path) -> io::Result<Option<PinnedPath>> {
+        self.member_files.is_none().then(|| GuardedDisk.pin(directory)).transpose()
+    }
+
+    /// Calls `change` with `path`. In a tool, no planted link can redirect its parent directory.
+    fn with_stable_path<T>(
+        &self,
+        path: &Path,
+        change: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> io::Result<T> {
+        match (self.pin_for_tool(path.parent().unwrap_or(path))?, path.file_name()) {
+            (Some(parent), Some(name)) => change(&parent.path().join(name)),
+            _ => change(path),
+        }
+    }
+
     /// Writes and syncs a temporary file, then renames it to `name` unless that file exists.
     fn write_new_file(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         let path = self.root.join(name);
         let directory = path.parent().unwrap_or(&self.root);
         self.check_archive_still_exists()?;
-        create_directory_durably(directory)?;
+        create_directory_durably(self.disk(), directory)?;
 
-        let mut file =
-            tempfile::Builder::new().prefix(UNFINISHED_PREFIX).tempfile_in(&self.root)?;
+        let pinned_root = self.pin_for_tool(&self.root)?;
+        let root = pinned_root.as_ref().map_or(&*self.root, PinnedPath::path);
+        let mut file = tempfile::Builder::new().prefix(UNFINISHED_PREFIX).tempfile_in(root)?;
         inherit_owner(file.as_file());
         while io::copy(&mut reader.take(CHUNK_BYTES), &mut file)? > 0 {
             self.check_free_space()?;
         }
         file.as_file().sync_all()?;
 
-        match file.persist_noclobber(&path) {
-            Err(failure) if failure.error.kind() == ErrorKind::AlreadyExists => {
+        match self.with_stable_path(&path, |path| Ok(file.persist_noclobber(path)?)) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 Err(ArchiveStoreError::Exists)
             }
-            Err(failure) => Err(failure.error.into()),
+            Err(error) => Err(error.into()),
             Ok(_) => Ok(mainstay_env_os::sync_directory_if_supported(directory)?),
         }
     }
@@ -219,10 +244,10 @@ fn is_same_disk(path: &Path, other_path: &Path) -> io::Result<bool> {
 }
 
 /// Creates a directory and its missing parents with owner-only permissions, and syncs them.
-fn create_directory_durably(directory: &Path) -> io::Result<()> {
+fn create_directory_durably(disk: &dyn Disk, directory: &Path) -> io::Result<()> {
     let Some(parent) = directory.parent().filter(|_| !directory.is_dir()) else { return Ok(()) };
-    create_directory_durably(parent)?;
-    create_private_directory(directory)?;
+    create_directory_durably(disk, parent)?;
+    disk.create_dir_all(directory)?;
     mainstay_env_os::sync_directory_if_supported(parent)
 }
 

@@ -5,7 +5,6 @@
 
 mod uncached;
 
-use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +15,8 @@ use indicatif::ProgressDrawTarget;
 use mainstay_cli::etcdutl::{SnapshotFileArgs, SnapshotRestoreArgs};
 use mainstay_cli::progress;
 use mainstay_encryption::EncryptionKeys;
-use mainstay_env_os::OsDisk;
+use mainstay_env::Disk as _;
+use mainstay_env_os::GuardedDisk;
 use mainstay_etcdutl::{self as etcdutl, EtcdutlContext};
 use mainstay_logging::LoggerSettings;
 use mainstay_proto::etcdserverpb as pb;
@@ -71,7 +71,7 @@ pub(crate) async fn run_snapshot_save(
     };
     if save_result.is_err() {
         // An incomplete file must not be mistaken for a snapshot.
-        let _ = fs::remove_file(&temp_path);
+        let _ = GuardedDisk.remove_file(&temp_path);
     }
     let storage_version = save_result?;
 
@@ -166,7 +166,7 @@ async fn download_snapshot(
         size = format_bytes(received_bytes),
         took = format_duration(start_time.elapsed()),
         "etcd-version" = storage_version,
-        revision = mainstay_snapshot_file::read_latest_revision(&OsDisk::new(), temp_path).ok(),
+        revision = mainstay_snapshot_file::read_latest_revision(&GuardedDisk, temp_path).ok(),
         "fetched snapshot"
     );
     Ok(storage_version)
@@ -185,7 +185,7 @@ fn format_os_error(error: &io::Error) -> String {
 
 /// Renames the temporary file to its final path, and syncs the directory.
 fn rename_durably(temp_path: &Path, path: &Path) -> Result<(), EtcdctlError> {
-    fs::rename(temp_path, path).map_err(|error| {
+    GuardedDisk.rename(temp_path, path).map_err(|error| {
         let temp_path = temp_path.display();
         let path = path.display();
         let reason = format!("rename {temp_path} {path}: {}", format_os_error(&error));
@@ -233,7 +233,7 @@ pub(crate) fn run_etcdutl(
 ) -> Result<(), EtcdctlError> {
     let mut stdout = io::stdout();
     let mut stderr = io::stderr();
-    let mut context = EtcdutlContext::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
+    let mut context = EtcdutlContext::new(Arc::new(GuardedDisk), &mut stdout, &mut stderr);
     command(&mut context).map_err(|error| {
         let etcdutl::EtcdutlFailure { code, message, usage } = error;
         EtcdctlError { exit_code: code, message, usage }

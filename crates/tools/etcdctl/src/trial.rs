@@ -229,7 +229,7 @@ impl TrialRun<'_> {
 
         tokio::select! {
             result = attempt => result,
-            Err(error) = self.memory_limit.enforce(trial_dir_path) => Err(error.into()),
+            Err(error) = self.memory_limit.enforce(&self.args.dir, trial_dir_path) => Err(error.into()),
         }
     }
 

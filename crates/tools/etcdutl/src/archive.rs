@@ -8,7 +8,6 @@ mod reader;
 mod selection;
 mod status;
 
-use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixStream;
@@ -23,6 +22,7 @@ use mainstay_cli::archive::{
 };
 use mainstay_cli::json::{JsonObjectBuilder, message_fields};
 use mainstay_env::Clock as _;
+use mainstay_env_os::GuardedDisk;
 use mainstay_kube_objects::printable_text;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_snapshot_file::{choose_unused_revision, describe_unraised_revision};
@@ -296,8 +296,10 @@ fn promote_standby(
     context: &mut EtcdutlContext<'_>,
 ) -> anyhow::Result<()> {
     let send_request = || {
-        let directory = File::open(args.data_dir.join(standby::STANDBY_DIR_NAME))?;
-        let mut socket = UnixStream::connect(standby::short_socket_path(&directory))?;
+        // The pinned path is also short enough for a socket address.
+        let directory = args.data_dir.join(standby::STANDBY_DIR_NAME);
+        let socket_file = GuardedDisk.pin(&directory.join(standby::SOCKET_FILE_NAME))?;
+        let mut socket = UnixStream::connect(socket_file.path())?;
         socket.write_all(&[if args.force {
             standby::FORCE_PROMOTE_REQUEST
         } else {

@@ -57,7 +57,10 @@ pub(crate) fn to_failure(error: impl std::fmt::Display) -> EtcdutlFailure {
 pub(crate) fn path_error(operation: &str, path: &Path, error: &io::Error) -> EtcdutlFailure {
     let reason = match error.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
-        io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
+        // The refusal of a planted link has its own message.
+        io::ErrorKind::PermissionDenied if error.get_ref().is_none() => {
+            "permission denied".to_owned()
+        }
         _ => error.to_string(),
     };
     EtcdutlFailure::error(format!("{operation} {}: {reason}", path.display()))

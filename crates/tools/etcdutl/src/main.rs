@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use mainstay_env_os::{BlockingStream, OsDisk};
+use mainstay_env_os::{BlockingStream, GuardedDisk};
 use mainstay_etcdutl::EtcdutlContext;
 
 fn main() -> ExitCode {
@@ -21,7 +21,7 @@ fn main() -> ExitCode {
     let mut stdout =
         std::io::BufWriter::with_capacity(1 << 16, BlockingStream(std::io::stdout().lock()));
     let mut stderr = BlockingStream(std::io::stderr());
-    let mut context = EtcdutlContext::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
+    let mut context = EtcdutlContext::new(Arc::new(GuardedDisk), &mut stdout, &mut stderr);
     let result = mainstay_etcdutl::run(&binary_name, &args, &mut context);
     // A closed standard output does not turn a success into an error.
     let _ = stdout.flush();

@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use mainstay_env_os::inherit_owner;
+use mainstay_env_os::{GuardedDisk, inherit_owner};
 use rustix::fs::{AtFlags, CWD, linkat};
 
 use crate::data_dir::parent_dir;
@@ -24,7 +24,7 @@ impl ScratchFile {
     pub(crate) fn new(directory: Option<&Path>) -> anyhow::Result<ScratchFile> {
         let directory = directory.map_or_else(std::env::temp_dir, Path::to_owned);
         let create_file = || {
-            let file = tempfile::tempfile_in(&directory)?;
+            let file = tempfile::tempfile_in(GuardedDisk.pin(&directory)?.path())?;
             file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
             io::Result::Ok(file)
         };
@@ -44,19 +44,20 @@ impl ScratchFile {
     /// Syncs the file and links it at `destination`, which must not exist yet.
     pub(crate) fn persist(self, destination: &Path) -> anyhow::Result<()> {
         let sync_and_link = || {
+            let directory = GuardedDisk.pin(parent_dir(destination))?;
+            let destination = directory.path().join(destination.file_name().unwrap_or_default());
             inherit_owner(&self.file);
             self.file.sync_all()?;
-            if linkat(CWD, &self.path, CWD, destination, AtFlags::SYMLINK_FOLLOW).is_err() {
+            if linkat(CWD, &self.path, CWD, &destination, AtFlags::SYMLINK_FOLLOW).is_err() {
                 // Some file systems, such as NFS, cannot link an anonymous file.
-                let mut copy = tempfile::Builder::new()
-                    .suffix(".part")
-                    .tempfile_in(parent_dir(destination))?;
+                let mut copy =
+                    tempfile::Builder::new().suffix(".part").tempfile_in(directory.path())?;
                 inherit_owner(copy.as_file());
                 io::copy(&mut File::open(&self.path)?, &mut copy)?;
                 copy.as_file().sync_all()?;
                 copy.persist_noclobber(destination)?;
             }
-            mainstay_env_os::sync_directory_if_supported(parent_dir(destination))
+            mainstay_env_os::sync_directory_if_supported(directory.path())
         };
 
         sync_and_link().with_context(|| format!("{} cannot be written", destination.display()))

@@ -4,11 +4,13 @@
 //! cached pages back in large batches. Syncing those pages also commits the file system's journal,
 //! which delays WAL syncs further.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use mainstay_env::Disk as _;
+use mainstay_env_os::GuardedDisk;
 use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
@@ -34,18 +36,16 @@ pub(crate) struct UncachedWriter {
 }
 
 impl UncachedWriter {
-    /// Creates or truncates the file. A new file is accessible only to its owner.
+    /// Creates a file that only its owner can access, in the place of any file or link.
     pub(crate) fn create(path: &Path) -> io::Result<UncachedWriter> {
-        let open_with_flags = |flags: OFlags| {
-            let mut options = OpenOptions::new();
-            options.write(true).create(true).truncate(true).mode(0o600);
-            options.custom_flags(flags.bits().cast_signed()).open(path)
+        let file = match GuardedDisk.create_new(path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                GuardedDisk.remove_file(path)?;
+                GuardedDisk.create_new(path)?
+            }
+            result => result?,
         };
-        let (file, is_direct) = match open_with_flags(OFlags::DIRECT) {
-            Ok(file) => (file, true),
-            Err(_) => (open_with_flags(OFlags::empty())?, false),
-        };
-        mainstay_env_os::inherit_owner(&file);
+        let is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
 
         let buffer = vec![0; CHUNK_BYTES + ALIGNMENT];
         let aligned_start = buffer.as_ptr().align_offset(ALIGNMENT);

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -18,7 +18,7 @@ use mainstay_backend::{Backend, BackendOptions, Batch, Bucket};
 use mainstay_cli::etcdctl::TrialArgs;
 use mainstay_cli::progress;
 use mainstay_client::{Client, ClientOptions, http_get};
-use mainstay_env_os::OsDisk;
+use mainstay_env_os::{GuardedDisk, OpenDirectory, OsDisk};
 use mainstay_proto::{Message as _, leasepb};
 use mainstay_snapshot_file::{AlarmPolicy, InitialMembers, RestoreOptions};
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
@@ -35,8 +35,8 @@ const MEMBER_NAME: &str = "trial";
 /// A placeholder peer URL that is never dialed.
 const PEER_URL: &str = "http://127.0.0.1:1";
 /// Waits for standard input to close, which happens no matter how etcdctl exits. Then kills the
-/// member and removes its directory, `$0`.
-const CLEANUP_SCRIPT: &str = r#"read -r _; kill -9 $(cat "$0/pid"); rm -rf -- "$0""#;
+/// member and removes the current directory, whose name is `$0`.
+const CLEANUP_SCRIPT: &str = r#"read -r _; kill -9 $(cat pid); rm -rf ./*; rmdir "../$0""#;
 
 /// A running private member. Dropping it stops the member.
 pub(super) struct TrialCopy {
@@ -189,30 +189,50 @@ async fn restore_snapshot(trial_dir: &Path) -> Result<bool> {
 }
 
 /// A private temporary directory. A helper process removes it even if this process is killed.
+///
+/// The owner of its parent can replace it at any time, so it is used only through its descriptor.
 pub(super) struct TrialDir {
-    temp_dir: TempDir,
+    _temp_dir: TempDir,
+    /// Keeps the path of `_temp_dir` valid, and must therefore be dropped after it.
+    _parent: OpenDirectory,
+    directory: OpenDirectory,
     cleanup_process: Option<Child>,
 }
 
 impl TrialDir {
     pub(super) fn new(parent: &Path) -> Result<TrialDir> {
+        let flag = || format!("--dir {}", parent.display());
+        let pinned_parent = GuardedDisk.pin(parent).with_context(flag)?;
+        let open_parent = OpenDirectory::open(pinned_parent.path()).with_context(flag)?;
         let mut builder = tempfile::Builder::new();
         builder.prefix("etcd-trial-").permissions(fs::Permissions::from_mode(0o700));
-        let temp_dir =
-            builder.tempdir_in(parent).with_context(|| format!("--dir {}", parent.display()))?;
-        std::os::unix::net::SocketAddr::from_pathname(temp_dir.path().join("client"))
+        let temp_dir = builder.tempdir_in(open_parent.path()).with_context(flag)?;
+        let name = temp_dir.path().file_name().expect("a temporary directory has a name");
+        std::os::unix::net::SocketAddr::from_pathname(parent.join(name).join("client"))
             .context("the path of --dir is too long for a socket")?;
 
+        let directory = open_parent.open_subdirectory(name).with_context(flag)?;
+        let metadata = directory.as_file().metadata()?;
+        let is_ours = metadata.uid() == rustix::process::geteuid().as_raw()
+            && metadata.mode() & 0o022 == 0
+            && fs::read_dir(directory.path())?.next().is_none();
+        ensure!(
+            is_ours,
+            "another user controls {}: choose another --dir",
+            parent.join(name).display()
+        );
+
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", CLEANUP_SCRIPT]).arg(temp_dir.path()).process_group(0);
+        command.args(["-c", CLEANUP_SCRIPT]).arg(name);
+        command.current_dir(directory.path()).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         // If there is no shell, the directory is still removed on a normal exit.
         let cleanup_process = command.spawn().ok();
-        Ok(TrialDir { temp_dir, cleanup_process })
+        Ok(TrialDir { _temp_dir: temp_dir, _parent: open_parent, directory, cleanup_process })
     }
 
     pub(super) fn path(&self) -> &Path {
-        self.temp_dir.path()
+        self.directory.path()
     }
 }
 

@@ -70,11 +70,11 @@ impl MemoryLimit {
         Ok(())
     }
 
-    /// Runs until the trial exceeds this limit or the disk of `trial_dir` is nearly full. The
+    /// Runs until the trial exceeds this limit or the disk of `parent` is nearly full. The
     /// member's own memory budget cannot enforce the limit, as its key index grows with the data.
-    pub(super) async fn enforce(self, trial_dir: &Path) -> Result<Infallible> {
+    pub(super) async fn enforce(self, parent: &Path, trial_dir: &Path) -> Result<Infallible> {
         loop {
-            self.check_disk_space(trial_dir, 0)?;
+            self.check_disk_space(parent, 0)?;
 
             let process_bytes =
                 anonymous_memory_bytes("self").context("cannot read /proc/self/status")?;

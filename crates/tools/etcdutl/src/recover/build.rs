@@ -1,9 +1,10 @@
 //! Builds the data directory of a single-member cluster from a survivor's data directory.
 
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mainstay_env_os::GuardedDisk;
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::{SnapshotRecord, Wal, WalMetadata};
@@ -63,9 +64,11 @@ fn write_data_dir(
     let target = DataDir::new(staging_dir);
     create_dir_all(context, staging_dir)?;
     // The member's user must own the new directory. Files created in it inherit that owner.
-    if let Ok(metadata) = std::fs::metadata(&source.snap) {
+    if let Ok(metadata) = std::fs::metadata(&source.snap)
+        && let Ok(directory) = GuardedDisk.open_directory(staging_dir)
+    {
         // Some file systems have no owners, and only root may change them.
-        let _ = lchown(staging_dir, Some(metadata.uid()), Some(metadata.gid()));
+        let _ = fchown(directory, Some(metadata.uid()), Some(metadata.gid()));
     }
 
     create_dir_all(context, &target.snap)?;
