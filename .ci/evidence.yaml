@@ -257,12 +257,12 @@ sections:
         work: *assertions
       - name: hosts-restores
         claim: Mistaken restores stop no member, drills are harmless, and hosts that hang block nothing
-        command: .ci/hosts restores hangs archive
+        command: .ci/hosts restores accidents hangs archive
         needs: *hosts
         work: *assertions
       - name: hosts-undo
-        claim: A restore that is killed at any step can be undone, with the undo killed at each step
-        command: .ci/hosts undo
+        claim: A restore, its abort and the way back are killed at each step, and the intended data is served
+        command: .ci/hosts kills
         needs: *hosts
         work: *assertions
       - name: hosts-mistakes
@@ -321,8 +321,8 @@ sections:
         needs: *kubeadm
         work: *scenarios
       - name: undo-encryption
-        claim: Undoing a restore from before encryption brings the keys back
-        command: .ci/shipped .ci/test operator undo_of_restore
+        claim: Going back after a restore brings the encryption keys back, and works on three nodes
+        command: .ci/shipped .ci/test operator going_back go_back
         needs: *kubeadm
         work: *scenarios
       - name: rollouts

@@ -12,8 +12,10 @@ mod desired;
 mod fleet;
 mod import;
 mod instructions;
+mod old_data;
 mod output;
 mod protocol;
+mod restore;
 mod review;
 mod run;
 mod settings;
@@ -28,15 +30,13 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use mainstay_restore::terminal::print_line;
-use mainstay_restore::{ArchivePoint, UndoArgs};
+use mainstay_restore::terminal::{print_line, quote};
 
 use crate::host_address::HostAddress;
 use desired::DesiredCluster;
 use output::OutputDir;
 use run::{Goal, RunArgs};
 use spec::CLUSTER_FILE;
-use steps::BackupSource;
 
 const DEFAULT_DIR: &str = "etcd-cluster";
 
@@ -52,10 +52,14 @@ pub enum ClusterCommand {
     Apply(RunArgs),
     /// Save a snapshot on this machine, and verify it.
     Backup(backup::SaveBackupArgs),
-    /// Replace the cluster's data with a snapshot or an archive, or undo that.
+    /// Replace the cluster's data with a snapshot, an archive or old data.
     ///
-    /// The backup is restored and tried before any member stops. The old data stays on the hosts.
-    Restore(RestoreArgs),
+    /// The backup is restored and tried before any member stops. The replaced data stays on the hosts,
+    /// and the command ends by printing how to go back to it.
+    Restore(restore::RestoreArgs),
+    /// List or delete the data that the hosts have set aside.
+    #[command(subcommand)]
+    OldData(old_data::ClusterOldDataCommand),
     /// Rebuild the cluster from the most advanced survivor, after most members have lost their data.
     ///
     /// Writes that only the lost members had are lost. First delete the hosts that are gone from
@@ -76,19 +80,6 @@ pub enum ClusterCommand {
 }
 
 #[derive(Clone, Debug, Args)]
-pub struct RestoreArgs {
-    /// Snapshot file on this machine, or the URL of an archive that the first host can read.
-    #[arg(value_name = "FILE|URL", required_unless_present = "undo", conflicts_with = "undo")]
-    source: Option<String>,
-    #[command(flatten)]
-    point: ArchivePoint,
-    #[command(flatten)]
-    undo: UndoArgs,
-    #[command(flatten)]
-    run: RunArgs,
-}
-
-#[derive(Clone, Debug, Args)]
 pub struct DirectoryArgs {
     /// Directory with the cluster file and the certificates.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
@@ -96,6 +87,24 @@ pub struct DirectoryArgs {
     /// Private key of the CA, which is needed to issue certificates (default: DIR/ca.key).
     #[arg(long, value_name = "FILE")]
     ca_key: Option<PathBuf>,
+}
+
+impl DirectoryArgs {
+    /// Returns the `cluster` command `name` with these flags, which the administrator can paste.
+    fn format_command(&self, name: &str) -> String {
+        let mut command = format!("mainstay-operator cluster {name}");
+        if self.format_dir() != DEFAULT_DIR {
+            command += &format!(" --dir {}", self.format_dir());
+        }
+        if let Some(path) = &self.ca_key {
+            command += &format!(" --ca-key {}", quote(path));
+        }
+        command
+    }
+
+    fn format_dir(&self) -> String {
+        quote(self.dir.components().as_path())
+    }
 }
 
 #[derive(Clone, Debug, Args)]
@@ -119,7 +128,8 @@ impl ClusterCommand {
             ClusterCommand::Init(args) => init(args),
             ClusterCommand::Apply(args) => run::run(args, Goal::Apply),
             ClusterCommand::Backup(args) => backup::run(args),
-            ClusterCommand::Restore(args) => restore(args),
+            ClusterCommand::Restore(args) => restore::run(args),
+            ClusterCommand::OldData(command) => command.run(),
             ClusterCommand::Recover(args) => run::run(args, Goal::Recover),
             ClusterCommand::Reset(args) => run::run(args, Goal::Reset),
             ClusterCommand::Import(args) => import::run(args),
@@ -128,14 +138,6 @@ impl ClusterCommand {
             ClusterCommand::MemberTask { json } => agent::run_member_task(json),
         }
     }
-}
-
-fn restore(args: &RestoreArgs) -> Result<()> {
-    let Some(source) = &args.source else {
-        return run::run(&args.run, Goal::Undo(args.undo.undo.flatten()));
-    };
-    let source = BackupSource::open(source, &args.point, &args.run.consent.accept)?;
-    run::run(&args.run, Goal::Restore(&source))
 }
 
 fn init(args: &InitArgs) -> Result<()> {
@@ -152,11 +154,13 @@ fn init(args: &InitArgs) -> Result<()> {
     DesiredCluster::load(&mut output, ca_key.as_deref())?;
     output.write()?;
 
-    let dir = instructions::quote_path(dir)?;
-    let dir_flag = if dir == DEFAULT_DIR { String::new() } else { format!(" --dir {dir}") };
+    // The certificates have been issued, so the next command needs no key.
+    let directory = DirectoryArgs { ca_key: None, ..args.directory.clone() };
     print_line(format_args!(
-        "Wrote {dir}/{CLUSTER_FILE} and the certificates. Keep the directory private, and back it \
-         up.\nReview the file, and create the cluster:\n  mainstay-operator cluster apply{dir_flag}"
+        "Wrote {}/{CLUSTER_FILE} and the certificates. Keep the directory private, and back it up.\n\
+         Review the file, and create the cluster:\n  {}",
+        directory.format_dir(),
+        directory.format_command("apply")
     ));
     Ok(())
 }

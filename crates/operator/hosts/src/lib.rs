@@ -23,6 +23,7 @@ mod systemd_restore;
 
 use std::process::ExitCode;
 
+use mainstay_restore::OldDataCommand;
 use mainstay_restore::process::block_on;
 use mainstay_restore::terminal::to_exit_code;
 
@@ -47,8 +48,11 @@ pub enum HostCommand {
     /// Restore a snapshot as a single-member cluster for your own systemd unit on this host.
     ///
     /// Stop all other members first. The snapshot is restored and tried before the unit is stopped.
-    /// The old data is kept, and --undo returns to it.
+    /// The replaced data is kept, and the command ends by printing how to go back to it.
     SystemdRestore(Box<systemd_restore::SystemdRestoreArgs>),
+    /// List or delete the data that restores have set aside on this host.
+    #[command(subcommand)]
+    OldData(OldDataCommand),
     /// Generate one of the Helm chart's Secrets, unless it exists. Runs in a pod.
     CreateSecret(chart_secrets::CreateSecretArgs),
 }
@@ -61,6 +65,7 @@ impl HostCommand {
             HostCommand::Supervise(args) => supervisor::run(args),
             HostCommand::Roll(args) => to_exit_code(block_on(roll::run(args))),
             HostCommand::SystemdRestore(args) => to_exit_code(systemd_restore::run(args)),
+            HostCommand::OldData(command) => to_exit_code(command.run()),
             HostCommand::CreateSecret(args) => chart_secrets::run(args),
         }
     }

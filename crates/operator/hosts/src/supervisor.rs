@@ -29,7 +29,7 @@ use mainstay_operator_plan::supervisor::{
     SupervisorWaitReason, VolumeState, must_leave, next_step,
 };
 use mainstay_restore::process::block_on;
-use mainstay_restore::{ArchivePoint, MemberDir, Risk, format_facts};
+use mainstay_restore::{ArchivePoint, BackupSource, MemberDir, Risk, format_facts};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::WalMetadata;
 use tokio::time::{Instant, sleep, timeout};
@@ -44,7 +44,7 @@ use process::ChildProcess;
 use settings::SupervisorSettings;
 pub(crate) use settings::{SuperviseArgs, check_supported, inherit_invocation};
 use stateful_set::StatefulSet;
-pub(crate) use volume::request_path;
+pub(crate) use volume::request_file_name;
 
 /// Interval between observations of the cluster while a change is in progress.
 const ACTIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -331,17 +331,15 @@ impl<'a> Supervisor<'a> {
     /// Creates a cluster from a copied volume, from the backup that the flags name, or without data.
     async fn bootstrap_cluster(&self) -> Result<()> {
         let flags = self.settings.flags;
-        let data = if self.data_dir.has_member()? {
-            InitialData::File(self.data_dir.db_path())
+        let source = if self.data_dir.has_member()? {
+            Some(BackupSource::File(self.data_dir.db_path()))
         } else if let Some(path) = &flags.restore_snapshot {
-            InitialData::File(path.clone())
-        } else if let Some(url) = flags.restore_archive.clone() {
-            let point = ArchivePoint { to_time: flags.restore_time.clone(), ..Default::default() };
-            InitialData::Archive { url, point }
+            Some(BackupSource::File(path.clone()))
         } else {
-            InitialData::Empty
+            let point = ArchivePoint { to_time: flags.restore_time.clone(), ..Default::default() };
+            flags.restore_archive.clone().map(|url| BackupSource::Archive { url, point })
         };
-        self.install_first_member(data).await?;
+        self.install_first_member(source.map_or(InitialData::Empty, InitialData::Backup)).await?;
         info!("bootstrapped a cluster");
         Ok(())
     }
@@ -352,7 +350,13 @@ impl<'a> Supervisor<'a> {
         accepted.extend(self.data_dir.has_member()?.then_some(Risk::NoChecksum));
         let is_recovery = matches!(data, InitialData::Survivor);
         let root_password = if is_recovery { None } else { self.settings.root_password()? };
-        let request = StageRequest { data, root_password, accepted, timeout: STAGE_TIMEOUT };
+        let request = StageRequest {
+            data,
+            current_revision: 0,
+            root_password,
+            accepted,
+            timeout: STAGE_TIMEOUT,
+        };
         let settings = self.settings.member.clone();
         let StageResult { member, backup } =
             run_blocking(move || stage(&settings, &request)).await?;

@@ -1,4 +1,4 @@
-//! The `systemd-restore` command, which restores a snapshot for a user's own systemd unit.
+//! The `systemd-restore` command, which restores a backup for a user's own systemd unit.
 //!
 //! The unit is not edited. `docs/migration/systemd.md` describes the procedure.
 
@@ -10,23 +10,25 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use mainstay_cli::args::parse_duration_flag;
-use mainstay_restore::terminal::print_line;
-use mainstay_restore::{
-    Backup, ConsentArgs, LocalDeployment, LocalRestore, MemberSettings, UndoArgs,
-};
+use mainstay_restore::terminal::{print_line, quote};
+use mainstay_restore::{BackupSource, ConsentArgs, LocalDeployment, LocalRestore, MemberSettings};
 
 use crate::etcdctl_env;
 pub(crate) use unit::{SystemdUnit, run_systemctl};
 
+const DEFAULT_UNIT: &str = "etcd";
 const SUPERVISED_UNIT: &str = "etcd-supervised";
 
 #[derive(Clone, Debug, Args)]
 pub struct SystemdRestoreArgs {
-    /// The snapshot to restore.
-    #[arg(value_name = "FILE", required_unless_present = "undo", conflicts_with = "undo")]
-    snapshot: Option<PathBuf>,
+    /// The snapshot to restore, or a name from `old-data list`.
+    #[arg(value_name = "FILE|NAME", required_unless_present = "abort")]
+    backup: Option<PathBuf>,
+    /// Abandon an unfinished restore, and put the old member back as it was.
+    #[arg(long, conflicts_with = "backup")]
+    abort: bool,
     /// The unit that runs etcd.
-    #[arg(long, value_name = "NAME", default_value = "etcd")]
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_UNIT)]
     unit: String,
     /// Raise the revision by N (default: above every revision that was issued).
     #[arg(long, value_name = "N")]
@@ -35,38 +37,25 @@ pub struct SystemdRestoreArgs {
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration_flag)]
     timeout: Duration,
     #[command(flatten)]
-    undo: UndoArgs,
-    #[command(flatten)]
     consent: ConsentArgs,
 }
 
 pub(crate) fn run(args: &SystemdRestoreArgs) -> Result<()> {
-    let unit = shlex::try_quote(&args.unit)?;
-    let unit_flag = if unit == "etcd" { String::new() } else { format!(" --unit {unit}") };
     let settings = load_settings(&args.unit).context("nothing was changed")?;
+    let data_dir = settings.data_dir.clone();
     let restore = LocalRestore {
-        current_dir: settings.data_dir.clone(),
-        record_dir: settings.data_dir.path().to_owned(),
+        source: args.backup.as_ref().map(|path| BackupSource::from_path(path, &data_dir)),
         settings,
+        recorded_dirs: vec![data_dir.clone()],
+        record_dir: data_dir.path().to_owned(),
+        current_dir: data_dir,
         endpoint: None,
         cert_and_key: etcdctl_env::read_cert_and_key(),
+        bump_revision: args.bump_revision,
         consent: &args.consent,
         timeout: args.timeout,
-        undo_command: format!("mainstay-operator systemd-restore{unit_flag} --undo"),
     };
-    let mut deployment = UnitDeployment { unit: &args.unit, timeout: args.timeout };
-    let Some(snapshot) = &args.snapshot else {
-        return restore.undo(args.undo.undo.flatten(), &mut deployment);
-    };
-
-    let prepare = || {
-        let prepared = restore
-            .prepare(args.bump_revision, |_| Backup::inspect(snapshot, &args.consent.accept))?;
-        restore.check_other_members_stopped(Some(&prepared.backup))?;
-        restore.confirm("All writes since the backup are lost. Restore it?")?;
-        anyhow::Ok(prepared)
-    };
-    restore.switch(&prepare().context("nothing was changed")?, &mut deployment)
+    restore.run(&mut UnitDeployment { unit: &args.unit, timeout: args.timeout })
 }
 
 fn load_settings(unit: &str) -> Result<MemberSettings> {
@@ -91,19 +80,26 @@ struct UnitDeployment<'a> {
 }
 
 impl LocalDeployment for UnitDeployment<'_> {
+    fn format_command(&self) -> String {
+        match self.unit {
+            DEFAULT_UNIT => "mainstay-operator systemd-restore".to_owned(),
+            unit => format!("mainstay-operator systemd-restore --unit {}", quote(unit)),
+        }
+    }
+
     fn stop(&mut self) -> Result<()> {
         print_line(format_args!("Stopping {}", self.unit));
         run_systemctl(&["stop", self.unit], self.timeout).map(drop)
     }
 
-    fn start_member(&mut self, needs_peers: bool) -> Result<()> {
+    fn start_member(&mut self, may_wait: bool) -> Result<()> {
         let unit = self.unit;
         print_line(format_args!("Starting {unit}"));
         // Clear the start limit. This fails if systemd has already unloaded the stopped unit.
         let _ = run_systemctl(&["reset-failed", unit], self.timeout);
 
         let mut args = vec!["start", unit];
-        args.extend(needs_peers.then_some("--no-block"));
+        args.extend((!may_wait).then_some("--no-block"));
         run_systemctl(&args, self.timeout)
             .map(drop)
             .with_context(|| format!("cannot start {unit}; see `journalctl -u {unit}`"))

@@ -39,7 +39,9 @@ pub(crate) enum Error {
     SpecUnknown,
     #[error("{0}: {1}")]
     NoMemberList(String, EtcdRequestError),
-    #[error("this host is not managed until cluster-restore.sh has finished or undone its restore")]
+    #[error(
+        "this host is not managed until cluster-restore.sh has finished or aborted its restore"
+    )]
     UnfinishedRestore,
     #[error("etcd and kube-apiserver are stopped for the restore on {0}")]
     StoppedForRestore(String),
@@ -86,7 +88,7 @@ pub(crate) enum ArchiveFault {
     NoVolume,
     #[error("the writes of the last minute are not known to be restorable: see the member's log")]
     Lag,
-    #[error("another cluster writes to the same URL")]
+    #[error("another timeline keeps the latest state from being restored: see archive status")]
     Conflict,
     #[error("the verification has failed: {0}")]
     Verification(String),

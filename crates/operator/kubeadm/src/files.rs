@@ -18,7 +18,7 @@ use jiff::civil::DateTime;
 use mainstay_operator_plan::{InstalledComponent, KubeComponent};
 use mainstay_restore::crash;
 use mainstay_restore::files::{none_if_not_found, write_atomically};
-use mainstay_restore::{MemberDir, RestoreRecord};
+use mainstay_restore::{MemberDir, RestoreRecord, new_old_data_name};
 use mainstay_types::DataDir;
 
 use crate::manifest;
@@ -139,7 +139,7 @@ impl HostFiles {
     /// Returns whether a run of `cluster-restore.sh` is in progress or has failed.
     pub(crate) fn has_unfinished_restore(&self) -> io::Result<bool> {
         let record = RestoreRecord::load(&self.kubernetes_path("manifests-stopped"));
-        Ok(record.map_err(to_io_error)?.is_some_and(|record| !record.is_finished))
+        Ok(record.map_err(to_io_error)?.is_some())
     }
 
     /// Moves aside the revisions, keys and backups of a previous cluster, which `kubeadm reset`
@@ -529,7 +529,9 @@ impl HostFiles {
 
     /// Moves the data of another cluster aside, within etcd's data directory.
     pub(crate) fn set_data_aside(&self) -> io::Result<Option<PathBuf>> {
-        MemberDir::new(&self.root.join("var/lib/etcd")).set_member_aside().map_err(to_io_error)
+        let dir = MemberDir::new(&self.root.join("var/lib/etcd"));
+        let old_data = dir.set_member_aside(&new_old_data_name()).map_err(to_io_error)?;
+        Ok(old_data.map(|dir| dir.path().to_owned()))
     }
 }
 

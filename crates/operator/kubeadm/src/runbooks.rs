@@ -11,14 +11,15 @@ mod resources;
 mod restore;
 mod restore_plan;
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
-use mainstay_restore::terminal::{print_line, to_exit_code};
-use mainstay_restore::{ArchivePoint, ConsentArgs, UndoArgs};
+use mainstay_restore::terminal::{print_line, quote, to_exit_code};
+use mainstay_restore::{ArchivePoint, ConsentArgs};
 
 use host::RunbookHost;
 
@@ -39,7 +40,7 @@ pub enum KubeadmCommand {
     /// Restore a backup as a single-member cluster on this host.
     ///
     /// Stop all other members first. The backup is restored and checked before anything is stopped.
-    /// The old data is kept, and --undo returns to it.
+    /// The replaced data is kept, and the command ends by printing how to go back to it.
     #[command(alias = "kubeadm-restore", after_help = ENVIRONMENT_HELP)]
     ClusterRestore(ClusterRestoreArgs),
     /// Set the data of this host's stopped member aside, so that it can join a restored cluster.
@@ -97,13 +98,17 @@ pub struct KubeadmBackupArgs {
 #[derive(Clone, Debug, Args)]
 #[command(group = clap::ArgGroup::new("moment").args(["to_time", "to_revision", "latest"]))]
 pub struct ClusterRestoreArgs {
-    /// Snapshot file, or a directory whose newest backup of cluster-backup is restored.
-    #[arg(required_unless_present_any = ["archive", "undo"])]
-    #[arg(conflicts_with_all = ["archive", "undo", "moment", "timeline", "lost"])]
+    /// Snapshot file, a directory whose newest backup of cluster-backup is restored, or a name from
+    /// `old-data list`.
+    #[arg(required_unless_present_any = ["archive", "abort"])]
+    #[arg(conflicts_with_all = ["archive", "abort", "moment", "timeline", "lost"])]
     backup: Option<PathBuf>,
+    /// Abandon an unfinished restore, and put the old member and its pods back as they were.
+    #[arg(long)]
+    abort: bool,
     /// Restore all hosts from the operator's archive (default: the one in etcd.yaml).
     #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "")]
-    #[arg(requires = "moment", conflicts_with = "undo")]
+    #[arg(requires = "moment", conflicts_with = "abort")]
     archive: Option<String>,
     #[command(flatten)]
     point: ArchivePoint,
@@ -131,8 +136,6 @@ pub struct ClusterRestoreArgs {
     #[arg(long, hide = true, value_parser = reject_unsupported_to_flag)]
     to: Option<String>,
     #[command(flatten)]
-    undo: UndoArgs,
-    #[command(flatten)]
     consent: ConsentArgs,
     #[command(flatten)]
     host: HostRootArgs,
@@ -141,6 +144,22 @@ pub struct ClusterRestoreArgs {
 impl ClusterRestoreArgs {
     fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout.into())
+    }
+
+    /// Returns this command with the flags that describe the host, but without a backup.
+    fn format_command(&self) -> String {
+        let root = Some(self.host.root.as_os_str()).filter(|root| *root != "/");
+        let flags = [
+            ("root", root),
+            ("endpoint", self.endpoint.as_ref().map(OsStr::new)),
+            ("data-dir", self.data_dir.as_ref().map(OsStr::new)),
+            ("restore-pod", self.restore_pod.as_ref().map(OsStr::new)),
+        ];
+        let mut command = "cluster-restore.sh".to_owned();
+        for (name, value) in flags {
+            command.extend(value.map(|value| format!(" --{name} {}", quote(value))));
+        }
+        command
     }
 }
 
@@ -173,11 +192,7 @@ impl KubeadmCommand {
                 host.defer_signals(|| backup::run_kubeadm_backup(host, args))
             }),
             KubeadmCommand::ClusterRestore(args) => {
-                run_on_host(&args.host, |host| match (&args.backup, &args.archive) {
-                    (Some(backup), _) => restore::run(host, args, backup),
-                    (None, Some(url)) => from_archive::run(host, args, url),
-                    (None, None) => restore::undo(host, args),
-                })
+                run_on_host(&args.host, |host| restore::run(host, args))
             }
             KubeadmCommand::SetDataAside(args) => {
                 to_exit_code(restore::set_data_aside(&args.data_dir))

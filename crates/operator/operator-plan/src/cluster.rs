@@ -37,8 +37,8 @@ pub struct SurveyedHost {
     pub has_files: bool,
     /// The member in the host's data directory, if there is one.
     pub member: Option<HostMember>,
-    /// The cluster IDs of the former members whose data the host has set aside.
-    pub set_aside_clusters: Vec<u64>,
+    /// Whether an unfinished restore has moved data here, which is still to be put back.
+    pub has_moved_data: bool,
 }
 
 /// The member in a data directory.
@@ -103,8 +103,8 @@ pub enum HostAction {
     Stage(DataSource),
     /// Start the staged member, and wait until it serves. Any other data is moved aside.
     Activate,
-    /// Put the host's former member of the cluster with this ID back in place, without starting it.
-    PutBack(u64),
+    /// Stop the unit, and reverse what an unfinished restore has done to the host's data.
+    PutBack,
     /// Stop the unit, move the data aside, and delete the unit, settings and certificates.
     Uninstall,
     /// Update the host's files without a restart. They name the hosts that have to be uninstalled,
@@ -117,7 +117,7 @@ pub enum HostAction {
 pub enum DataSource {
     /// It starts without data.
     Empty,
-    /// A snapshot or an archive.
+    /// A snapshot, an archive or old data.
     Backup,
     /// The host's current member.
     Survivor,
@@ -161,8 +161,26 @@ pub enum ClusterRefusal {
     MajoritySurvives,
     #[error("{0} still has data, so list it in the cluster file until the cluster is recovered")]
     UnlistedSurvivor(String),
-    #[error("no host in the cluster file has the old data. List the hosts that had it")]
-    NoOldData,
+}
+
+/// The steps that put one cluster in the place of another, in the order of these fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplacementPlan {
+    /// Reverse what an unfinished restore has done to the data.
+    pub put_back: Vec<ClusterStep>,
+    /// Stop all members.
+    pub stop: Vec<ClusterStep>,
+    /// Set all data aside, and start the staged member.
+    pub switch: Vec<ClusterStep>,
+    /// Start the other members.
+    pub start: Vec<ClusterStep>,
+}
+
+impl ReplacementPlan {
+    /// Returns all steps.
+    pub fn list_steps(&self) -> Vec<ClusterStep> {
+        [&self.put_back[..], &self.stop, &self.switch, &self.start].concat()
+    }
 }
 
 type PlanResult = Result<Vec<ClusterStep>, ClusterRefusal>;
@@ -183,38 +201,56 @@ pub fn plan_apply(survey: &ClusterSurvey) -> PlanResult {
     if steps.is_empty() { Err(ClusterRefusal::NoQuorum) } else { Ok(steps) }
 }
 
-/// Returns the steps that replace the cluster with a backup.
-pub fn plan_restore(survey: &ClusterSurvey) -> Vec<ClusterStep> {
-    plan_new_cluster(survey, &survey.hosts[0], DataSource::Backup)
+/// Returns the steps that start the cluster which is staged on `first_host`, and let the other hosts
+/// join it. No old member can start once the new one serves, wherever the steps are interrupted.
+/// Until then, [`plan_abort`] can reverse all of them.
+pub fn plan_replacement(survey: &ClusterSurvey, first_host: &str) -> ReplacementPlan {
+    let mut plan = ReplacementPlan { put_back: plan_put_back(survey), ..Default::default() };
+    let other_hosts = || survey.desired_hosts().filter(|host| host.name != first_host);
+    let missing_installs = survey.desired_hosts().filter(|host| !host.is_installed);
+    add_steps(&mut plan.stop, HostAction::Install, missing_installs);
+    // A host often leaves because it is broken. If it hangs, the others are still serving.
+    let leaving_hosts = survey.leaving_hosts().filter(|host| host.is_running || host.has_data());
+    add_steps(&mut plan.stop, HostAction::SetAside, leaving_hosts);
+    let running_hosts = survey.desired_hosts().filter(|host| host.is_running);
+    add_steps(&mut plan.stop, HostAction::Stop, running_hosts);
+
+    add_steps(&mut plan.switch, HostAction::SetAside, other_hosts().filter(|host| host.has_data()));
+    add_steps(&mut plan.switch, HostAction::Activate, survey.host(first_host));
+
+    add_steps(&mut plan.start, HostAction::Uninstall, survey.leaving_hosts());
+    add_steps(&mut plan.start, HostAction::Join, other_hosts());
+    add_steps(&mut plan.start, HostAction::Configure, survey.desired_hosts());
+    plan
 }
 
-/// Returns the steps that put the data of the cluster `cluster_id` back in place, or none if it is.
-/// [`plan_apply`] then starts it. No old member returns before all others are set aside, wherever
-/// the steps are interrupted.
-///
-/// # Errors
-/// Fails if no desired host has data of that cluster.
-pub fn plan_undo(survey: &ClusterSurvey, cluster_id: u64) -> PlanResult {
-    let has_old_member = |host: &SurveyedHost| {
-        host.member.as_ref().is_some_and(|member| member.cluster_id == cluster_id)
-    };
-    let has_other_member = |host: &&SurveyedHost| host.member.is_some() && !has_old_member(host);
-    let must_return = |host: &&SurveyedHost| {
-        !has_old_member(host) && !host.may_replace && host.set_aside_clusters.contains(&cluster_id)
-    };
-    if !survey.desired_hosts().any(|host| has_old_member(host) || must_return(&host)) {
-        return Err(ClusterRefusal::NoOldData);
-    }
+/// Returns the steps that bring back the members from before an unfinished restore, including those
+/// on leaving hosts.
+pub fn plan_abort(survey: &ClusterSurvey) -> ReplacementPlan {
+    let mut plan = ReplacementPlan { put_back: plan_put_back(survey), ..Default::default() };
+    let is_down =
+        |host: &&SurveyedHost| host.has_data() && (host.has_moved_data || !host.is_running);
+    let missing_installs = survey.desired_hosts().filter(is_down).filter(|host| !host.is_installed);
+    add_steps(&mut plan.start, HostAction::Install, missing_installs);
+    add_steps(&mut plan.start, HostAction::Start, survey.hosts.iter().filter(is_down));
+    plan
+}
 
-    let mut steps = Vec::new();
-    let returning_hosts = || survey.desired_hosts().filter(must_return);
-    add_steps(&mut steps, HostAction::Install, returning_hosts().filter(|host| !host.is_installed));
-    add_steps(&mut steps, HostAction::Uninstall, survey.leaving_hosts().filter(has_other_member));
-    let displaced_hosts = || survey.desired_hosts().filter(has_other_member);
-    add_steps(&mut steps, HostAction::Stop, displaced_hosts().filter(|host| host.is_running));
-    add_steps(&mut steps, HostAction::SetAside, displaced_hosts());
-    add_steps(&mut steps, HostAction::PutBack(cluster_id), returning_hosts());
-    Ok(steps)
+/// The restored member goes first, so that it can never run beside an old one.
+fn plan_put_back(survey: &ClusterSurvey) -> Vec<ClusterStep> {
+    let mut hosts: Vec<_> = survey.hosts.iter().filter(|host| host.has_moved_data).collect();
+    hosts.sort_by_key(|host| host.member.is_none());
+    hosts.into_iter().map(|host| host.step(HostAction::PutBack)).collect()
+}
+
+/// Returns the candidate with the latest log, given the term and index of each one's last entry. As
+/// in an election, the latest term wins, and then the longest log.
+pub fn choose_latest_log<T>(
+    candidates: impl IntoIterator<Item = T>,
+    read_log_end: impl Fn(&T) -> Option<(u64, u64)>,
+) -> Option<T> {
+    let readable = candidates.into_iter().filter(|candidate| read_log_end(candidate).is_some());
+    readable.max_by_key(|candidate| read_log_end(candidate))
 }
 
 /// Returns the steps that take the desired hosts down, and uninstall them.
@@ -245,16 +281,15 @@ pub fn plan_recover(survey: &ClusterSurvey) -> PlanResult {
 
     let mut candidates = Vec::new();
     for (host, member) in survey.retained_members() {
-        let Some(log_end) = member.log_end.filter(|_| member.members.is_some()) else {
+        if member.log_end.is_none() || member.members.is_none() {
             return Err(ClusterRefusal::UnusableData(host.name.clone()));
-        };
+        }
         if member.voters().any(|voter| voter.id == member.id) {
-            candidates.push((log_end, host, member));
+            candidates.push((host, member));
         }
     }
-    // As in an election, the log with the latest term wins, and then the longest.
-    let best_candidate = candidates.iter().max_by_key(|(log_end, ..)| *log_end);
-    let (_, best_host, best_member) = best_candidate.ok_or(ClusterRefusal::NoData)?;
+    let best_candidate = choose_latest_log(candidates, |(_, member)| member.log_end);
+    let (best_host, best_member) = best_candidate.ok_or(ClusterRefusal::NoData)?;
 
     let has_survived =
         |voter: &&ListedMember| survey.retained_members().any(|(_, member)| member.id == voter.id);
@@ -288,34 +323,16 @@ fn plan_startup(survey: &ClusterSurvey) -> PlanResult {
     Ok(steps)
 }
 
-/// Returns the steps that start a cluster on `first_host`, and let the other hosts join it. No old
-/// member can start once the new one serves, wherever the steps are interrupted.
+/// Returns the steps that stage a cluster on `first_host`, and replace the current one with it.
 fn plan_new_cluster(
     survey: &ClusterSurvey,
     first_host: &SurveyedHost,
     source: DataSource,
 ) -> Vec<ClusterStep> {
-    let mut steps = Vec::new();
-    let other_hosts = || survey.desired_hosts().filter(|host| host.name != first_host.name);
-    add_steps(
-        &mut steps,
-        HostAction::Install,
-        survey.desired_hosts().filter(|host| !host.is_installed),
-    );
-
-    // A backup is checked while the cluster still runs, but a running member cannot be copied.
-    let stage = first_host.step(HostAction::Stage(source));
-    steps.extend((source != DataSource::Survivor).then(|| stage.clone()));
-    // A host often leaves because it is broken. If it hangs, the others are still serving.
-    add_steps(&mut steps, HostAction::Uninstall, survey.leaving_hosts());
-    add_steps(&mut steps, HostAction::Stop, survey.desired_hosts().filter(|host| host.is_running));
-    steps.extend((source == DataSource::Survivor).then_some(stage));
-
-    add_steps(&mut steps, HostAction::SetAside, other_hosts().filter(|host| host.member.is_some()));
-    steps.push(first_host.step(HostAction::Activate));
-    add_steps(&mut steps, HostAction::Join, other_hosts());
-    add_steps(&mut steps, HostAction::Configure, survey.desired_hosts());
-    steps
+    let mut plan = plan_replacement(survey, &first_host.name);
+    // A running member cannot be copied.
+    plan.stop.push(first_host.step(HostAction::Stage(source)));
+    plan.list_steps()
 }
 
 fn plan_with_quorum(survey: &ClusterSurvey, witness: &SurveyedHost) -> PlanResult {
@@ -520,6 +537,10 @@ impl ClusterSurvey {
 }
 
 impl SurveyedHost {
+    fn has_data(&self) -> bool {
+        self.member.is_some() || self.has_moved_data
+    }
+
     fn cluster_id(&self) -> Option<u64> {
         self.member.as_ref().map(|member| member.cluster_id).filter(|id| *id != 0)
     }

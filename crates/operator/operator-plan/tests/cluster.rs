@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mainstay_operator_plan::cluster::{
     ClusterRefusal, ClusterStep, ClusterSurvey, DataSource, HostAction, HostMember, ListedMember,
-    SurveyedHost, check_step, plan_apply, plan_recover, plan_reset, plan_restore, plan_undo,
+    SurveyedHost, check_step, plan_abort, plan_apply, plan_recover, plan_replacement, plan_reset,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -40,10 +40,8 @@ struct SimulatedCluster {
     members: Vec<ListedMember>,
     last_id: u64,
     cluster_id: u64,
-    /// The members that were set aside, with their hosts, oldest first.
-    set_aside: Vec<(String, HostMember)>,
-    /// The member lists of the clusters that were replaced.
-    former_members: BTreeMap<u64, Vec<ListedMember>>,
+    /// The member that each host has set aside last.
+    set_aside: BTreeMap<String, HostMember>,
 }
 
 impl SimulatedCluster {
@@ -62,7 +60,7 @@ impl SimulatedCluster {
                 is_running: !matches!(condition, Added | Stopped),
                 needs_restart: condition == Outdated,
                 has_files: condition != Added,
-                set_aside_clusters: Vec::new(),
+                has_moved_data: false,
                 member: (!matches!(condition, Empty | Replaced | Added)).then_some(member),
             };
             cluster.hosts.extend((condition != Gone).then_some(host));
@@ -118,15 +116,10 @@ impl SimulatedCluster {
             HostAction::RemoveMember(id) => self.members.retain(|member| member.id != id),
             HostAction::Stop => host.is_running = false,
             HostAction::SetAside | HostAction::Uninstall => self.set_member_aside(&mut host),
-            HostAction::PutBack(cluster_id) => {
-                let members = self.hosts.iter().filter_map(|host| host.member.as_ref());
-                assert!(members.into_iter().all(|member| member.cluster_id == cluster_id));
-                let index = self.set_aside.iter().rposition(|(name, member)| {
-                    *name == host.name && member.cluster_id == cluster_id
-                });
-                host.member = Some(self.set_aside.remove(index.expect("the host has the data")).1);
+            HostAction::PutBack => {
+                host.member = self.set_aside.remove(&host.name);
+                host.has_moved_data = false;
                 host.is_running = false;
-                self.switch_to_cluster(cluster_id);
             }
             HostAction::AwaitVoter | HostAction::Stage(_) | HostAction::Start => {}
             HostAction::Restart => assert!(is_complete && host.needs_restart),
@@ -137,14 +130,15 @@ impl SimulatedCluster {
             HostAction::Activate => {
                 assert!(self.hosts.iter().all(|other| other.member.is_none() || *other == host));
                 self.set_member_aside(&mut host);
-                self.switch_to_cluster(self.last_id + 1);
+                self.members.clear();
+                self.cluster_id = self.last_id + 1;
                 host.member = Some(self.add_member(&step.host));
             }
         }
 
         use HostAction::{Activate, Join, Restart, Start};
         if matches!(step.action, Start | Restart | Join | Activate) {
-            assert!(host.is_installed);
+            assert!(host.is_installed || !host.is_desired);
             host.is_running = true;
             host.needs_restart = false;
         }
@@ -156,31 +150,19 @@ impl SimulatedCluster {
     }
 
     fn set_member_aside(&mut self, host: &mut SurveyedHost) {
+        host.is_running = false;
         if let Some(member) = host.member.take() {
-            host.is_running = false;
-            host.set_aside_clusters.push(member.cluster_id);
-            self.set_aside.push((host.name.clone(), member));
+            host.has_moved_data = true;
+            self.set_aside.insert(host.name.clone(), member);
         }
     }
 
-    fn switch_to_cluster(&mut self, cluster_id: u64) {
-        self.former_members.insert(self.cluster_id, self.members.clone());
-        self.members = self.former_members.get(&cluster_id).cloned().unwrap_or_default();
-        self.cluster_id = cluster_id;
-    }
-
-    /// Returns the members on the desired hosts.
     fn list_members_in_place(&self) -> Vec<(&str, Option<&HostMember>)> {
-        let hosts = self.hosts.iter().filter(|host| host.is_desired);
-        hosts.map(|host| (host.name.as_str(), host.member.as_ref())).collect()
+        self.hosts.iter().map(|host| (host.name.as_str(), host.member.as_ref())).collect()
     }
 
-    /// Runs an undo that is interrupted after every step.
-    fn undo(&mut self, cluster_id: u64) {
-        while let Some(step) = plan_undo(&self.survey(), cluster_id).expect("data is left").first()
-        {
-            self.execute(step);
-        }
+    fn plan_restore(&self) -> Vec<ClusterStep> {
+        plan_replacement(&self.survey(), &self.hosts[0].name).list_steps()
     }
 
     /// Runs a command that is interrupted after every step, until it is done or refuses to start.
@@ -237,7 +219,7 @@ fn commands_are_safe_and_resume_for_all_conditions_of_four_hosts() {
             }
             cluster.clone().converge(plan_apply);
             cluster.clone().converge(plan_recover);
-            for step in plan_restore(&cluster.survey()) {
+            for step in cluster.plan_restore() {
                 cluster.execute(&step);
             }
             cluster.assert_matches_file();
@@ -247,37 +229,33 @@ fn commands_are_safe_and_resume_for_all_conditions_of_four_hosts() {
 }
 
 #[test]
-fn undo_returns_original_members_after_any_two_interrupted_restores() {
+fn abort_starts_original_members_after_any_two_interrupted_restores() {
     let conditions = [Healthy, Outdated, Stopped, Empty, Added, Leaving, Gone];
     for second in conditions {
         for third in conditions {
-            let new_cluster = SimulatedCluster::new(&[Healthy, second, third]);
-            let mut restored_cluster = new_cluster.clone();
-            for step in plan_restore(&new_cluster.survey()) {
-                restored_cluster.execute(&step);
-            }
-
-            for original in [new_cluster, restored_cluster] {
-                for interrupted in list_interrupted_restores(&original) {
-                    for mut cluster in list_interrupted_restores(&interrupted) {
-                        cluster.undo(original.cluster_id);
-                        assert_eq!(
-                            cluster.list_members_in_place(),
-                            original.list_members_in_place()
-                        );
+            let original = SimulatedCluster::new(&[Healthy, second, third]);
+            for interrupted in list_interrupted_restores(&original) {
+                for mut cluster in list_interrupted_restores(&interrupted) {
+                    // The abort is interrupted after every step.
+                    while let Some(step) = plan_abort(&cluster.survey()).list_steps().first() {
+                        cluster.execute(step);
                     }
+                    assert_eq!(cluster.list_members_in_place(), original.list_members_in_place());
+                    let mut hosts = cluster.hosts.iter();
+                    assert!(hosts.all(|host| host.is_running || host.member.is_none()));
                 }
             }
         }
     }
 }
 
-/// Returns the state before a restore, and after each of its steps.
+/// Returns the state before a restore, and after each step until its cluster would start.
 fn list_interrupted_restores(cluster: &SimulatedCluster) -> Vec<SimulatedCluster> {
     let mut states = vec![cluster.clone()];
     let mut cluster = cluster.clone();
-    for step in plan_restore(&cluster.survey()) {
-        cluster.execute(&step);
+    for step in cluster.plan_restore().iter().take_while(|step| step.action != HostAction::Activate)
+    {
+        cluster.execute(step);
         states.push(cluster.clone());
     }
     states

@@ -1,6 +1,7 @@
-//! Inspects a snapshot file, or exports one from an archive.
+//! Inspects a snapshot file, or exports one from an archive or from old data.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -15,10 +16,14 @@ use mainstay_snapshot_file::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::files::none_if_not_found;
 use crate::process::{DATA_TIMEOUT_FACTOR, run_to_completion};
-use crate::{DataFacts, Risk};
+use crate::terminal::print_line;
+use crate::{
+    DataFacts, MemberDir, Risk, StagingDir, check_space, describe_time, format_facts, old_data,
+};
 
+/// The length of the checksum at the end of a snapshot.
+const CHECKSUM_BYTES: usize = 32;
 /// The length of a database is a multiple of this, whatever its page size.
 const SECTOR_BYTES: u64 = 512;
 
@@ -47,6 +52,90 @@ impl ArchivePoint {
         args.extend(self.timeline.map(|timeline| format!("--timeline={timeline}")));
         args
     }
+}
+
+/// Where a restore gets its data.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum BackupSource {
+    /// A snapshot, or a copy of a database.
+    File(PathBuf),
+    /// Data that was set aside.
+    OldData {
+        /// The data directory that contains it.
+        data_dir: PathBuf,
+        /// The name of its own directory.
+        name: String,
+    },
+    /// A state in an archive.
+    Archive {
+        /// The archive's URL.
+        url: String,
+        /// The state.
+        point: ArchivePoint,
+    },
+}
+
+impl BackupSource {
+    /// Interprets a path on this host. The bare name of old data refers to `data_dir`.
+    pub fn from_path(path: &Path, data_dir: &MemberDir) -> BackupSource {
+        let is_bare_name = path.components().count() == 1 && !path.exists();
+        let full_path = if is_bare_name { data_dir.path().join(path) } else { path.to_owned() };
+        match old_data::split_old_data_path(&full_path) {
+            Some((dir, name)) if !full_path.is_file() => {
+                BackupSource::OldData { data_dir: dir.path().to_owned(), name }
+            }
+            _ => BackupSource::File(path.to_owned()),
+        }
+    }
+
+    /// Returns a text that differs for any other backup. For old data, it is the name.
+    pub(crate) fn identify(&self) -> Result<String> {
+        match self {
+            BackupSource::File(path) => {
+                identify_file(path).with_context(|| format!("cannot read {}", path.display()))
+            }
+            BackupSource::OldData { name, .. } => Ok(name.clone()),
+            BackupSource::Archive { url, point } => {
+                Ok(format!("{url} {}", point.to_args().join(" ")))
+            }
+        }
+    }
+
+    /// Inspects the backup, after exporting it to `staging_dir` unless it is a file. `build_export`
+    /// returns the command `etcdutl archive export` with the settings for an archive's URL.
+    pub fn open(
+        &self,
+        staging_dir: &StagingDir,
+        build_export: impl FnOnce(&str) -> Result<Command>,
+        accepted: &[Risk],
+        timeout: Duration,
+    ) -> Result<Backup> {
+        let export_path = staging_dir.temp_path("export.db");
+        let result = match self {
+            BackupSource::File(path) => Backup::inspect(path, accepted),
+            BackupSource::OldData { data_dir, name } => {
+                let member = MemberDir::new(data_dir).old_data(name);
+                Backup::export_old_data(&member, &export_path, accepted)
+                    .with_context(|| format!("cannot restore {}", member.path().display()))
+            }
+            BackupSource::Archive { url, point } => {
+                Backup::export_archive(build_export(url)?, point, &export_path, accepted, timeout)
+            }
+        };
+        result.map_err(|error| staging_dir.clarify(&error))
+    }
+}
+
+/// Returns a snapshot's checksum, or else the size and modification time of a database.
+fn identify_file(path: &Path) -> std::io::Result<String> {
+    let file = File::open(path)?;
+    let metadata = file.metadata()?;
+    if metadata.len() % SECTOR_BYTES != CHECKSUM_BYTES as u64 {
+        return Ok(format!("{} bytes at {}", metadata.len(), metadata.mtime()));
+    }
+    let mut checksum = [0; CHECKSUM_BYTES];
+    file.read_exact_at(&mut checksum, metadata.len() - CHECKSUM_BYTES as u64)?;
+    Ok(hex::encode(checksum))
 }
 
 /// A snapshot file that has passed inspection.
@@ -103,16 +192,29 @@ impl Backup {
         Ok(backup)
     }
 
-    /// Exports a state from an archive to `path`, and inspects it. `export` is the command
-    /// `etcdutl archive export` with the archive's URL and settings.
-    pub fn export(
+    fn export_old_data(member: &MemberDir, path: &Path, accepted: &[Risk]) -> Result<Backup> {
+        let db_bytes = fs::metadata(member.db_path())
+            .context("it has no database; see `mainstay-operator old-data list`")?
+            .len();
+        // The copy and the restored member must not fill the disk of the running member.
+        let free_bytes = MemberDir::new(path).free_bytes();
+        check_space("the data directory", free_bytes, db_bytes.saturating_mul(2))?;
+        old_data::export_db(member, path)?;
+
+        let facts = DataFacts::read_file(path)?.with_directory(member);
+        let mut backup =
+            Backup { path: path.to_owned(), facts, warnings: Vec::new(), has_checksum: false };
+        backup.check_alarm(read_alarm(&OsDisk, path)?, accepted)?;
+        Ok(backup)
+    }
+
+    fn export_archive(
         mut export: Command,
         point: &ArchivePoint,
         path: &Path,
         accepted: &[Risk],
         timeout: Duration,
     ) -> Result<Backup> {
-        none_if_not_found(fs::remove_file(path)).with_context(|| path.display().to_string())?;
         export.args(point.to_args()).arg("--write-out=json").arg(path);
         export.stdout(Stdio::piped()).stderr(Stdio::piped());
         let output = run_to_completion(&mut export, timeout.saturating_mul(DATA_TIMEOUT_FACTOR))
@@ -123,8 +225,7 @@ impl Backup {
         let mut backup = Backup::inspect(path, accepted)?;
         // The export has raised the file's revision, and dropped its alarms.
         backup.facts.revision = result.revision;
-        backup.facts.unix_secs = result.time.parse::<jiff::Timestamp>()?.as_second();
-        backup.facts.time_source = "archive".to_owned();
+        backup.facts.time = Some(describe_time(result.time.parse()?, "archive"));
         backup
             .check_alarm(AlarmType::from_str_name(&result.alarm), accepted)
             .context("cannot restore that state")?;
@@ -144,21 +245,17 @@ impl Backup {
         Ok(())
     }
 
-    /// Returns the facts of this backup beside the `current` ones, followed by the warnings.
-    pub fn compare(&self, current: Option<&DataFacts>) -> String {
-        let mut text = crate::format_facts(&[("Backup", Some(&self.facts)), ("Current", current)]);
+    /// Prints the facts of this backup beside the `current` ones, followed by the warnings. Then
+    /// checks that the backup belongs to the cluster that it would replace.
+    pub fn review(&self, current: Option<&DataFacts>, accepted: &[Risk]) -> Result<()> {
+        print_line(format_facts(&[("Backup", Some(&self.facts)), ("Current", current)]));
         for warning in &self.warnings {
-            text += &format!("\nWarning: {warning}.");
+            print_line(format_args!("Warning: {warning}."));
         }
-        text
-    }
 
-    /// Checks that the backup belongs to the cluster that it would replace.
-    pub fn check_cluster(&self, current: Option<&DataFacts>, accepted: &[Risk]) -> Result<()> {
-        if current.is_none_or(|current| self.facts.shares_member_with(current)) {
-            return Ok(());
+        match current.and_then(|current| self.facts.find_other_cluster(current)) {
+            Some(reason) => Risk::OtherCluster.require(accepted, reason),
+            None => Ok(()),
         }
-        let explanation = "the backup has no member in common with this cluster. Check the file";
-        Risk::OtherCluster.require(accepted, explanation)
     }
 }

@@ -185,6 +185,22 @@ impl EtcdClientPool {
         .await
     }
 
+    /// Returns the value of a key, as far as this member knows it.
+    pub(crate) async fn read_local_value(
+        &self,
+        endpoint: &str,
+        key: &'static str,
+    ) -> Result<Option<Vec<u8>>, EtcdRequestError> {
+        self.call_with_timeout(REQUEST_TIMEOUT, async {
+            let client = self.client(endpoint).await?;
+            let request =
+                pb::RangeRequest { key: key.into(), serializable: true, ..Default::default() };
+            let response = client.kv().range(request).await.map_err(EtcdRequestError::Refused)?;
+            Ok(response.into_inner().kvs.first().map(|kv| kv.value.to_vec()))
+        })
+        .await
+    }
+
     /// Passes a snapshot of the member's local data to `write` in chunks. This needs no quorum.
     pub async fn stream_snapshot(
         &self,

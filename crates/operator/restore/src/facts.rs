@@ -1,30 +1,37 @@
 //! The facts by which an administrator recognizes a set of data, and the table that compares two.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::Result;
 use jiff::Timestamp;
+use mainstay_backend::{Bucket, bolt::BoltReader};
+use mainstay_config::Url;
 use mainstay_env_os::OsDisk;
+use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_snapshot_file::{read_members, read_status};
 use mainstay_types::{ClusterId, MemberId};
+use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use crate::MemberDir;
 use crate::etcd::EtcdClientPool;
+use crate::kubernetes::{KubernetesFacts, SYSTEM_NAMESPACE_KEYS, read_uid};
+use crate::time_in_name::find_time_in_name;
 
 /// A summary of a backup, a data directory, or what a member serves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DataFacts {
-    /// When the data was current, in Unix seconds. For a file, that is when it was last modified.
-    pub unix_secs: i64,
-    /// Where that time comes from, such as `file`.
-    pub time_source: String,
+    /// When the data was current, and how that is known, as in `2027-01-03 00:55:44 UTC (archive)`.
+    pub time: Option<String>,
     /// The latest revision.
     pub revision: i64,
     /// The number of keys.
     pub key_count: u64,
     /// The cluster's ID, which a snapshot does not contain.
     pub cluster_id: Option<u64>,
+    /// The UID of Kubernetes' namespace `kube-system`.
+    pub kubernetes_uid: Option<String>,
     /// The cluster's members.
     pub members: Vec<MemberFacts>,
 }
@@ -38,45 +45,68 @@ pub struct MemberFacts {
     pub name: String,
     /// The URLs at which the other members reach it.
     pub peer_urls: Vec<String>,
+    /// The URLs at which clients reach it.
+    pub client_urls: Vec<String>,
     /// Whether the member is a learner.
     pub is_learner: bool,
 }
 
+/// Returns a value for [`DataFacts::time`].
+pub fn describe_time(time: Timestamp, source: &str) -> String {
+    format!("{} UTC ({source})", time.strftime("%Y-%m-%d %H:%M:%S"))
+}
+
 impl DataFacts {
-    /// Reads a whole snapshot or database, and checks its pages.
+    /// Reads a whole snapshot or database, and checks its pages. The time comes from its contents or
+    /// its name, because copying a file changes its modification time.
     pub fn read_file(path: &Path) -> Result<DataFacts> {
         let status = read_status(&OsDisk, path)?;
+        let kubernetes = KubernetesFacts::read_file(path)?;
+        let time = kubernetes.renewed_at.map(|time| describe_time(time, "last lease"));
         Ok(DataFacts {
-            unix_secs: Timestamp::try_from(std::fs::metadata(path)?.modified()?)?.as_second(),
-            time_source: "file".to_owned(),
+            time: time.or_else(|| describe_time_in_name(path)),
             revision: status.revision,
             key_count: status.total_keys - u64::from(status.has_empty_key),
             cluster_id: None,
+            kubernetes_uid: kubernetes.uid,
             members: MemberFacts::read_file(path)?,
         })
     }
 
     /// Reads the database in a data directory.
     pub fn read_dir(dir: &MemberDir) -> Result<DataFacts> {
-        Ok(DataFacts { cluster_id: dir.cluster_id(), ..DataFacts::read_file(&dir.db_path())? })
+        Ok(DataFacts::read_file(&dir.db_path())?.with_directory(dir))
+    }
+
+    /// Adds what the data directory shows to the facts of its database.
+    pub(crate) fn with_directory(self, dir: &MemberDir) -> DataFacts {
+        let time = self.time.or_else(|| Some(describe_time(read_last_write(dir)?, "last write")));
+        DataFacts { time, cluster_id: dir.cluster_id(), ..self }
     }
 
     /// Asks a member what it serves. This works without a quorum.
     pub async fn read_member(etcd: &EtcdClientPool, endpoint: &str) -> Result<DataFacts> {
         let (keys, members) = etcd.read_local_state(endpoint).await?;
+        let mut kubernetes_uid = None;
+        for key in SYSTEM_NAMESPACE_KEYS {
+            let value = etcd.read_local_value(endpoint, key).await?;
+            kubernetes_uid = kubernetes_uid.or_else(|| read_uid(&value?));
+        }
+
         let header = keys.header.unwrap_or_default();
         let members = members.into_iter().map(|member| MemberFacts {
             id: member.id,
             name: member.name,
             peer_urls: member.peer_ur_ls,
+            client_urls: member.client_ur_ls,
             is_learner: member.is_learner,
         });
         Ok(DataFacts {
-            unix_secs: Timestamp::now().as_second(),
-            time_source: "now".to_owned(),
+            time: Some(describe_time(Timestamp::now(), "now")),
             revision: header.revision,
             key_count: keys.count.unsigned_abs(),
             cluster_id: Some(header.cluster_id),
+            kubernetes_uid,
             members: members.collect(),
         })
     }
@@ -93,16 +123,25 @@ impl DataFacts {
         served_facts.or_else(|| DataFacts::read_dir(dir).ok())
     }
 
-    /// Returns whether any member of this data has the ID, name or address of one of `other`'s.
-    /// A restore keeps the names and addresses, but changes the IDs.
-    pub(crate) fn shares_member_with(&self, other: &DataFacts) -> bool {
-        self.members.iter().any(|member| {
-            other.members.iter().any(|other| {
-                member.id == other.id
-                    || !member.name.is_empty() && member.name == other.name
-                    || member.peer_urls.iter().any(|url| other.peer_urls.contains(url))
-            })
-        })
+    /// Returns why this backup is from another cluster than the `current` data, if it is.
+    pub(crate) fn find_other_cluster(&self, current: &DataFacts) -> Option<&'static str> {
+        if let Some((uid, current_uid)) =
+            self.kubernetes_uid.as_ref().zip(current.kubernetes_uid.as_ref())
+        {
+            let reason = "the backup is from another Kubernetes cluster, according to the UID of \
+                          the namespace kube-system";
+            return (uid != current_uid).then_some(reason);
+        }
+
+        let is_current =
+            |member: &MemberFacts| current.members.iter().any(|other| member.is(other));
+        let has_common_member = self.members.iter().any(is_current);
+        (!has_common_member).then_some("the backup has no member in common with this cluster")
+    }
+
+    /// Returns the number of voting members.
+    pub fn count_voters(&self) -> usize {
+        self.members.iter().filter(|member| !member.is_learner).count()
     }
 
     /// Returns a line such as `cluster cdf818194e3a8c32, revision 21, keys: 20`.
@@ -112,19 +151,43 @@ impl DataFacts {
         format!("{cluster}revision {}, keys: {}", self.revision, self.key_count)
     }
 
-    /// Returns the values for [`ROW_TITLES`].
-    fn to_cells(&self) -> [String; 5] {
-        let time = Timestamp::from_second(self.unix_secs).unwrap_or_default();
-        let mut names: Vec<String> = self.members.iter().map(MemberFacts::label).collect();
-        names.sort();
-        [
-            format!("{} UTC ({})", time.strftime("%Y-%m-%d %H:%M:%S"), self.time_source),
-            self.revision.to_string(),
-            self.key_count.to_string(),
-            self.cluster_id.map_or("-".to_owned(), |id| ClusterId(id).to_string()),
-            names.join(", "),
-        ]
+    pub(crate) fn format_time(&self) -> String {
+        self.time.clone().unwrap_or_else(|| "unknown".to_owned())
     }
+
+    fn format_members(&self, describe: fn(&MemberFacts) -> String) -> String {
+        let mut members = Vec::from_iter(&self.members);
+        members.sort_by_key(|member| member.label());
+        Vec::from_iter(members.into_iter().map(describe)).join(", ")
+    }
+}
+
+fn describe_time_in_name(path: &Path) -> Option<String> {
+    let time = find_time_in_name(&path.file_name()?.to_string_lossy())?;
+    Some(format!("{} (name)", time.text))
+}
+
+/// Returns when a member last wrote its database. If old data has been copied since, that cannot be
+/// later than the time in its name.
+fn read_last_write(dir: &MemberDir) -> Option<Timestamp> {
+    let modified_at = Timestamp::try_from(dir.db_path().metadata().ok()?.modified().ok()?).ok()?;
+    let name = crate::split_old_data_path(dir.path()).map(|(_, name)| name);
+    let set_aside_at = name.and_then(|name| find_time_in_name(&name)?.timestamp);
+    Some(set_aside_at.map_or(modified_at, |time| time.min(modified_at)))
+}
+
+/// Returns the members that the CORRUPT alarms in a snapshot or database name.
+pub fn read_corrupt_members(path: &Path) -> Result<Vec<u64>> {
+    let reader = BoltReader::open(&OsDisk, path)?;
+    let mut cursor = reader.cursor(Bucket::Alarm.name())?;
+    let mut member_ids = Vec::new();
+    let mut next_row = cursor.first()?;
+    while let Some((key, _)) = next_row {
+        let alarm = AlarmMember::decode(key)?;
+        member_ids.extend((alarm.alarm() == AlarmType::Corrupt).then_some(alarm.member_id));
+        next_row = cursor.next()?;
+    }
+    Ok(member_ids)
 }
 
 impl MemberFacts {
@@ -135,9 +198,34 @@ impl MemberFacts {
             id: member.id.0,
             name: member.name.clone(),
             peer_urls: member.peer_urls.clone(),
+            client_urls: member.client_urls.clone(),
             is_learner: member.is_learner,
         });
         Ok(members.collect())
+    }
+
+    /// Returns whether both entries describe the same member. A restore keeps its address, and a
+    /// move keeps its ID. An equal name proves nothing, because most installations use the same few.
+    fn is(&self, other: &MemberFacts) -> bool {
+        let overlap =
+            |left: &[String], right: &[String]| left.iter().any(|url| right.contains(url));
+        let has_same_peer = self.id == other.id || overlap(&self.peer_urls, &other.peer_urls);
+        // Every host has the default peer URL, and the ID that is derived from it.
+        let is_ambiguous = self.has_only_loopback_urls() && other.has_only_loopback_urls();
+        let has_published = !self.client_urls.is_empty() && !other.client_urls.is_empty();
+        if is_ambiguous && has_published {
+            return has_same_peer
+                && self.name == other.name
+                && self.client_urls == other.client_urls;
+        }
+        has_same_peer
+    }
+
+    fn has_only_loopback_urls(&self) -> bool {
+        let is_loopback = |host: &str| {
+            host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+        };
+        self.peer_urls.iter().all(|url| Url::parse(url).is_ok_and(|url| is_loopback(url.host())))
     }
 
     /// Returns the name or ID for a terminal. A member chooses its own name.
@@ -147,28 +235,108 @@ impl MemberFacts {
         }
         self.name.escape_debug().to_string()
     }
+
+    /// Returns the host of the URL that says most about where the member runs.
+    fn format_address(&self) -> String {
+        let client_urls = self.client_urls.iter().filter(|_| self.has_only_loopback_urls());
+        let url = client_urls.chain(&self.peer_urls).find_map(|url| Url::parse(url).ok());
+        url.map_or("-".to_owned(), |url| url.host().escape_debug().to_string())
+    }
 }
 
-const ROW_TITLES: [&str; 5] = ["Time", "Revision", "Keys", "Cluster", "Members"];
+/// A row of the table: its title, and its cell unless there is nothing to say.
+type FactsRow = (&'static str, fn(&DataFacts) -> Option<String>);
+
+const ROWS: [FactsRow; 7] = [
+    ("Time", |facts| Some(facts.format_time())),
+    ("Revision", |facts| Some(facts.revision.to_string())),
+    ("Keys", |facts| Some(facts.key_count.to_string())),
+    ("Cluster", |facts| Some(ClusterId(facts.cluster_id?).to_string())),
+    ("Kubernetes", |facts| Some(facts.kubernetes_uid.as_ref()?.escape_debug().to_string())),
+    ("Members", |facts| Some(facts.format_members(MemberFacts::label))),
+    ("Addresses", |facts| Some(facts.format_members(MemberFacts::format_address))),
+];
 
 /// Returns a table with a titled column for each set of data. `None` stands for missing or
 /// unreadable data.
 pub fn format_facts(columns: &[(&str, Option<&DataFacts>)]) -> String {
-    let mut lines = vec![format!("{:10}", "")];
-    lines.extend(ROW_TITLES.map(|title| format!("  {title:8}")));
-    for (title, facts) in columns {
-        let mut cells = vec![title.to_string()];
-        match facts {
-            Some(facts) => cells.extend(facts.to_cells()),
-            None => cells.push("no readable data".to_owned()),
-        }
-
-        let width = cells.iter().map(|cell| cell.chars().count()).max().unwrap_or(0);
-        cells.resize(lines.len(), String::new());
-        for (line, cell) in lines.iter_mut().zip(cells) {
-            line.push_str(&format!("   {cell:width$}"));
+    let mut rows = vec![("", Vec::from_iter(columns.iter().map(|(title, _)| title.to_string())))];
+    for (title, format_cell) in ROWS {
+        let is_first_row = rows.len() == 1;
+        let format_column = |(_, facts): &(&str, Option<&DataFacts>)| match facts {
+            Some(facts) => format_cell(facts).unwrap_or_else(|| "-".to_owned()),
+            None if is_first_row => "no readable data".to_owned(),
+            None => String::new(),
+        };
+        let cells: Vec<String> = columns.iter().map(format_column).collect();
+        let has_news = cells.iter().any(|cell| !matches!(cell.as_str(), "" | "-"));
+        // Members are often named after their addresses.
+        let is_repeated = title == "Addresses" && rows.last().is_some_and(|row| row.1 == cells);
+        if has_news && !is_repeated {
+            rows.push((title, cells));
         }
     }
-    let lines: Vec<&str> = lines.iter().map(|line| line.trim_end()).collect();
-    format!("\n{}\n", lines.join("\n"))
+
+    let mut table = String::from("\n");
+    for (title, cells) in &rows {
+        let mut line = format!("  {title:10}");
+        for (index, cell) in cells.iter().enumerate() {
+            let widths = rows.iter().map(|(_, cells)| cells[index].chars().count());
+            line.push_str(&format!("   {cell:width$}", width = widths.max().unwrap_or(0)));
+        }
+        table.push_str(line.trim_end());
+        table.push('\n');
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn describe_member(id: u64, name: &str, peer_host: &str, client_host: &str) -> DataFacts {
+        let member = MemberFacts {
+            id,
+            name: name.to_owned(),
+            peer_urls: vec![format!("http://{peer_host}:2380")],
+            client_urls: vec![format!("http://{client_host}:2379")],
+            is_learner: false,
+        };
+        DataFacts { members: vec![member], ..DataFacts::default() }
+    }
+
+    #[test]
+    fn cluster_is_recognized_by_address_or_id_but_not_by_name() {
+        let current = describe_member(1, "etcd-1", "10.0.0.1", "10.0.0.1");
+        for (backup, is_other) in [
+            (describe_member(2, "etcd-1", "10.0.9.1", "10.0.9.1"), true),
+            (describe_member(2, "renamed", "10.0.0.1", "10.0.9.1"), false),
+            (describe_member(1, "moved", "10.0.9.1", "10.0.9.1"), false),
+        ] {
+            assert_eq!(backup.find_other_cluster(&current).is_some(), is_other, "{backup:?}");
+        }
+    }
+
+    #[test]
+    fn default_peer_url_does_not_identify_cluster() {
+        let current = describe_member(1, "default", "localhost", "10.0.0.1");
+        for (backup, is_other) in [
+            (describe_member(1, "default", "localhost", "10.0.9.1"), true),
+            (describe_member(1, "staging", "localhost", "10.0.0.1"), true),
+            (describe_member(2, "default", "localhost", "10.0.0.1"), false),
+        ] {
+            assert_eq!(backup.find_other_cluster(&current).is_some(), is_other, "{backup:?}");
+        }
+    }
+
+    #[test]
+    fn kubernetes_uid_outranks_members() {
+        let describe = |uid: &str, id, host| DataFacts {
+            kubernetes_uid: Some(uid.to_owned()),
+            ..describe_member(id, "node", host, host)
+        };
+        let current = describe("production", 1, "10.0.0.1");
+        assert!(describe("staging", 1, "10.0.0.1").find_other_cluster(&current).is_some());
+        assert!(describe("production", 2, "10.0.9.1").find_other_cluster(&current).is_none());
+    }
 }

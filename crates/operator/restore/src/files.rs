@@ -4,6 +4,8 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use mainstay_env_os::{OpenDirectory, inherit_owner, sync_directory_if_supported};
+
 /// Converts a `NotFound` error into `Ok(None)`.
 pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
@@ -16,12 +18,14 @@ pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Replaces a file atomically and durably. The temporary name starts with a dot, so that the
 /// kubelet ignores it.
 pub fn write_atomically(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = directory.join(format!(".{name}.new"));
-    let mut file = mainstay_env_os::create_private_file(&temp_path)?;
+    let directory = OpenDirectory::open(directory)?;
+    let temp_name = format!(".{name}.new");
+    let mut file = directory.create_file(&temp_name)?;
+    inherit_owner(&file);
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&temp_path, directory.join(name))?;
-    mainstay_env_os::sync_directory_if_supported(directory)
+    fs::rename(directory.entry(temp_name), directory.entry(name))?;
+    sync_directory_if_supported(directory.path())
 }
 
 /// Returns the name and path of each entry, sorted. An unreadable directory is treated as empty.

@@ -1,17 +1,16 @@
 //! The restore procedure that all deployments share (`docs/design/backup-and-restore.md`).
 //!
-//! | Step | Code |
-//! | --- | --- |
-//! | 1. Inspect the backup | [`Backup`] |
-//! | 2. Stage it next to the old data | [`stage_member`] |
-//! | 3. Try it with the member's real settings | [`stage_member`] |
-//! | 4. Confirm that the old members have stopped | [`check_members_stopped`] |
-//! | 5. Switch | [`MemberDir::install_member`] |
-//! | 6. Check what is served | [`DataFacts::read_member`] |
+//! Start reading at `machine.rs`, which decides each step. [`run_restore`] executes the steps on a
+//! [`RestoreTarget`]. That is [`LocalRestore`] for one host, and the `cluster` commands have one for
+//! several hosts. This crate must not know how a deployment stops and starts a member.
 //!
-//! [`LocalRestore`] runs these steps on one host, and undoes them. Start reading there. The
-//! `cluster` commands run them on several hosts. This crate must not know how a deployment stops
-//! and starts a member.
+//! | What a target does | Code |
+//! | --- | --- |
+//! | Inspect a snapshot, an archive or [old data](OldData) | [`BackupSource`], [`Backup`] |
+//! | Stage it next to the old data, and try it with the member's settings | [`stage_member`] |
+//! | Confirm that the old members have stopped | [`check_members_stopped`] |
+//! | Switch, or put the old member back | [`MemberDir`] |
+//! | Check what is served | [`DataFacts::read_member`] |
 //!
 //! It also has what both products of `mainstay-operator` need besides: the [`etcd`] client, and
 //! helpers for [`files`], child processes ([`process`]) and the [`terminal`].
@@ -22,22 +21,34 @@ pub mod crash;
 pub mod etcd;
 mod facts;
 pub mod files;
+mod kubernetes;
 mod local;
+mod machine;
 mod member_dir;
+mod old_data;
+mod old_data_commands;
 mod peers;
+mod procedure;
 pub mod process;
 mod record;
 mod risk;
 mod settings;
 mod stage;
 pub mod terminal;
+mod time_in_name;
 
-pub use backup::{ArchivePoint, Backup};
-pub use facts::{DataFacts, MemberFacts, format_facts};
-pub use local::{LocalDeployment, LocalRestore, PreparedRestore};
-pub use member_dir::{MemberDir, SetAsideMember, check_space};
+pub use backup::{ArchivePoint, Backup, BackupSource};
+pub use facts::{DataFacts, MemberFacts, describe_time, format_facts, read_corrupt_members};
+pub use local::{LocalDeployment, LocalRestore};
+pub use machine::{RestoreIntent, RestoreObservation, RestoreProgress};
+pub use member_dir::{MemberDir, StagingDir, check_space};
+pub use old_data::{
+    OldData, format_old_data, is_old_data_name, new_old_data_name, split_old_data_path,
+};
+pub use old_data_commands::OldDataCommand;
 pub use peers::{check_members_stopped, is_responding};
-pub use record::{RestoreRecord, UndoArgs, describe_needless_undo};
+pub use procedure::{RestoreTarget, run_restore};
+pub use record::RestoreRecord;
 pub use risk::{ConsentArgs, Risk};
 pub use settings::{MemberInvocation, MemberSettings};
 pub use stage::{StageOptions, StagedMember, stage_member};

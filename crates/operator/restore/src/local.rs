@@ -1,159 +1,321 @@
-//! Restores the member of this host, and undoes that.
+//! The [`RestoreTarget`] that is the member of this host.
 
-use std::fs::{self, File};
-use std::io::IsTerminal as _;
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::join_all;
 use mainstay_cli::progress::start_spinner;
 use mainstay_client::ClientOptions;
 use mainstay_config::Url;
-use mainstay_types::ClusterId;
+use mainstay_snapshot_file::describe_unraised_revision;
 
 use crate::etcd::{EtcdClientPool, HEALTH_PATH, http_get};
 use crate::process::{block_on, retry};
-use crate::terminal::{ask, print_line};
+use crate::terminal::{print_line, quote};
 use crate::{
-    Backup, ConsentArgs, DataFacts, MemberDir, MemberFacts, MemberSettings, RestoreRecord,
-    StageOptions, StagedMember, check_members_stopped, crash, describe_needless_undo, format_facts,
-    is_responding, stage_member,
+    Backup, BackupSource, ConsentArgs, DataFacts, MemberDir, MemberFacts, MemberSettings,
+    RestoreIntent, RestoreObservation, RestoreProgress, RestoreRecord, RestoreTarget, StageOptions,
+    StagedMember, check_members_stopped, crash, format_facts, is_responding, run_restore,
+    stage_member,
 };
 
 /// How a deployment stops and starts its member. Each method can be repeated.
 pub trait LocalDeployment {
-    /// Saves the settings of the old cluster in `record`, so that an undo can put them back.
+    /// Returns the restore command with the flags that select this deployment.
+    fn format_command(&self) -> String;
+
+    /// Returns the command `etcdutl archive export` with the settings for `url`.
+    fn build_export(&self, url: &str) -> Result<Command> {
+        bail!("{url} cannot be restored directly. Run `etcdutl archive export` first")
+    }
+
+    /// Chooses the settings that `backup` needs. This changes nothing.
+    fn review(&mut self, _backup: &Backup) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether [`LocalDeployment::stop_other_members`] does anything.
+    fn can_stop_other_members(&self) -> bool {
+        false
+    }
+
+    /// Stops the members on other hosts.
+    fn stop_other_members(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Saves the old and the new settings under the name of the record's old data.
     fn save_settings(&mut self, _record: &RestoreRecord) -> Result<()> {
+        Ok(())
+    }
+
+    /// Continues with the new settings that an interrupted restore has saved.
+    fn resume_settings(&mut self, _record: &RestoreRecord) -> Result<()> {
         Ok(())
     }
 
     /// Stops the member and its local clients, and waits until they have exited.
     fn stop(&mut self) -> Result<()>;
 
-    /// Starts the member. If it `needs_peers`, it cannot become ready, so this must not wait.
-    fn start_member(&mut self, needs_peers: bool) -> Result<()>;
+    /// Starts the member. Unless `may_wait` is set, it may never become ready.
+    fn start_member(&mut self, may_wait: bool) -> Result<()>;
 
     /// Starts the local clients.
     fn start_clients(&mut self) -> Result<()> {
         Ok(())
     }
+
+    /// Returns whether the local clients have been started.
+    fn has_started_clients(&self) -> bool {
+        true
+    }
+
+    /// Brings the other members back, or says how to.
+    fn finish(&mut self, _intent: RestoreIntent) -> Result<()> {
+        Ok(())
+    }
 }
 
-/// A restore or an undo on this host.
+/// A restore or an abort on this host.
 pub struct LocalRestore<'a> {
+    /// The backup, or `None` for an abort.
+    pub source: Option<BackupSource>,
     /// The settings with which the member will start.
     pub settings: MemberSettings,
     /// The data directory that the member has used so far, which is usually the same.
     pub current_dir: MemberDir,
+    /// The data directories of an unfinished restore, starting with that of the old member.
+    pub recorded_dirs: Vec<MemberDir>,
     /// The directory of the [`RestoreRecord`].
     pub record_dir: PathBuf,
     /// The member's client URL, if it is not the one in the settings.
     pub endpoint: Option<String>,
     /// The client certificate and its key, if the member's own are not to be used.
     pub cert_and_key: Option<(PathBuf, PathBuf)>,
+    /// The amount to add to the revision. By default, it is raised above every one that was issued.
+    pub bump_revision: Option<u64>,
     /// The administrator's flags.
     pub consent: &'a ConsentArgs,
     /// The timeout of an ordinary step.
     pub timeout: Duration,
-    /// The command that undoes the restore, for messages.
-    pub undo_command: String,
 }
 
-/// A backup that is staged and tried. Dropping it removes what is left in the staging directory.
-pub struct PreparedRestore {
-    /// The backup.
-    pub backup: Backup,
-    staged: StagedMember,
-    current_facts: Option<DataFacts>,
-    guard: StagingGuard,
-}
-
-/// Excludes other restores, and cleans up after this one.
-struct StagingGuard {
-    dir: MemberDir,
-    _lock: File,
-}
-
-impl Drop for StagingGuard {
-    fn drop(&mut self) {
-        // The next restore removes any remains.
-        let _ = self.dir.clear_staging();
-    }
+struct LocalTarget<'a> {
+    restore: LocalRestore<'a>,
+    deployment: &'a mut dyn LocalDeployment,
+    staged: Option<StagedMember>,
+    /// The members that must not be running, by their peer URLs.
+    other_peer_urls: Vec<Url>,
 }
 
 impl LocalRestore<'_> {
-    /// Stages and tries a backup, and prints its facts. This changes nothing. `inspect` gets the
-    /// path to which it may export the backup.
-    pub fn prepare(
-        &self,
-        bump_revision: Option<u64>,
-        inspect: impl FnOnce(&Path) -> Result<Backup>,
-    ) -> Result<PreparedRestore> {
-        let dir = &self.settings.data_dir;
-        let accepted = &self.consent.accept;
-        let guard = self.lock()?;
-        dir.clear_staging()?;
-        // Until the restore is recorded, this directory shows an undo that it has started.
-        dir.create_staging_dir()?;
+    /// Runs the restore or the abort.
+    pub fn run(self, deployment: &mut dyn LocalDeployment) -> Result<()> {
+        let dir = self.settings.data_dir.clone();
+        let lock_dir = || {
+            let name = dir.path().display();
+            ensure!(dir.path().exists(), "mount {name}, or create it for the member's user");
+            dir.check_member_can_move()?;
+            dir.lock()
+        };
+        let _lock = lock_dir().context(LocalTarget::NO_CHANGE_NOTE)?;
 
+        let source = self.source.clone();
+        let consent = self.consent;
+        let mut target =
+            LocalTarget { restore: self, deployment, staged: None, other_peer_urls: Vec::new() };
+        let result = run_restore(&mut target, source.as_ref(), consent);
+        // The next restore removes any remains.
+        let _ = dir.clear_staging();
+        result
+    }
+}
+
+impl RestoreTarget for LocalTarget<'_> {
+    const NO_CHANGE_NOTE: &'static str = "nothing was changed";
+
+    fn record_dir(&self) -> &Path {
+        &self.restore.record_dir
+    }
+
+    fn format_command(&self, argument: &str) -> String {
+        format!("{} {argument}", self.deployment.format_command())
+    }
+
+    fn format_list_command(&self) -> String {
+        format!("mainstay-operator old-data list {}", quote(self.restore.settings.data_dir.path()))
+    }
+
+    fn observe(&mut self, record: Option<&RestoreRecord>) -> Result<RestoreObservation> {
+        let Some(record) = record else { return Ok(RestoreObservation::default()) };
+        let restore = &self.restore;
+        let parts = restore.recorded_dirs.iter().map(|dir| record.observe(dir));
+        let mut observed = RestoreObservation::combine(parts.collect::<Result<Vec<_>>>()?);
+
+        let dir = &restore.settings.data_dir;
+        observed.is_in_use = observed.progress == RestoreProgress::Served
+            && self.deployment.has_started_clients()
+            && restore.check_serving(dir).is_ok()
+            && restore.read_facts(dir).is_none_or(|facts| facts.revision > record.revision);
+        Ok(observed)
+    }
+
+    fn review(&mut self, intent: RestoreIntent, record: Option<&RestoreRecord>) -> Result<()> {
+        let restore = &mut self.restore;
+        let old_member =
+            record.and_then(|record| record.find_old_member(&restore.recorded_dirs[0]));
+        match (intent, record) {
+            (RestoreIntent::Resume, Some(record)) => {
+                let facts = restore.read_facts(&restore.settings.data_dir);
+                print_line(format_facts(&[("Current", facts.as_ref())]));
+                self.deployment.resume_settings(record)
+            }
+            (RestoreIntent::Abort, _) => {
+                let facts = old_member.and_then(|dir| restore.read_facts(&dir));
+                print_line(format_facts(&[("Old data", facts.as_ref())]));
+                Ok(())
+            }
+            (RestoreIntent::Retry, _) => {
+                restore.current_dir = restore.recorded_dirs[0].clone();
+                self.review_backup(old_member.as_ref())
+            }
+            _ => {
+                let current_dir = restore.current_dir.clone();
+                self.review_backup(Some(&current_dir))
+            }
+        }
+    }
+
+    fn put_back(&mut self, record: &RestoreRecord) -> Result<()> {
+        self.stop()?;
+        // The restored member is in the last directory.
+        for dir in self.restore.recorded_dirs.iter().rev() {
+            dir.check_unused()?;
+            dir.put_back(record)?;
+        }
+        Ok(())
+    }
+
+    fn staged_member(&self) -> Result<&StagedMember> {
+        self.staged.as_ref().context("nothing was staged")
+    }
+
+    fn prepare_record(&mut self, record: &RestoreRecord) -> Result<()> {
+        self.deployment.stop_other_members()?;
+        // A member may have started while the question was open.
+        self.check_other_members_stopped()?;
+
+        let restore = &mut self.restore;
+        restore.recorded_dirs =
+            vec![restore.current_dir.clone(), restore.settings.data_dir.clone()];
+        restore.recorded_dirs.dedup();
+        let record_dir = &restore.record_dir;
+        fs::create_dir_all(record_dir).with_context(|| record_dir.display().to_string())?;
+        self.deployment.save_settings(record)
+    }
+
+    fn stop(&mut self) -> Result<()> {
+        self.deployment.stop()?;
+        self.restore.current_dir.check_unused()?;
+        self.restore.settings.data_dir.check_unused()
+    }
+
+    fn switch(&mut self, record: &RestoreRecord) -> Result<()> {
+        let LocalRestore { current_dir, settings, .. } = &self.restore;
+        if *current_dir != settings.data_dir {
+            current_dir.set_member_aside(&record.old_data_name)?;
+        }
+        settings.data_dir.install_staged_member(&record.old_data_name).map(drop)
+    }
+
+    fn start(&mut self, intent: RestoreIntent, _record: &RestoreRecord) -> Result<()> {
+        // The old member may be broken, or need its peers.
+        let is_restored = intent != RestoreIntent::Abort;
+        self.deployment.start_member(is_restored)?;
+        if is_restored {
+            self.restore.wait_until_serving()?;
+        }
+        crash::inject_after("start the member");
+        self.deployment.start_clients()
+    }
+
+    fn report(&mut self, intent: RestoreIntent) -> Result<()> {
+        let restore = &self.restore;
+        let dir = &restore.settings.data_dir;
+        if intent == RestoreIntent::Abort {
+            let members = MemberFacts::read_file(&dir.db_path()).unwrap_or_default();
+            if members.iter().filter(|member| !member.is_learner).count() > 1 {
+                print_line(
+                    "The old data is back. The member was not checked, because it needs a quorum. \
+                     Start the other members with their own data.",
+                );
+                return self.deployment.finish(intent);
+            }
+            restore.wait_until_serving().context("the old data is back, but is not served")?;
+        }
+
+        let summary = restore.read_facts(dir).map_or("the data".into(), |facts| facts.summarize());
+        print_line(format_args!("{} serves {summary}", restore.settings.config.name));
+        self.deployment.finish(intent)
+    }
+
+    fn find_old_data(&self, record: &RestoreRecord) -> Option<String> {
+        let dirs = self.restore.recorded_dirs.iter();
+        let mut copies = dirs.map(|dir| dir.old_data(&record.old_data_name));
+        copies.find(|copy| copy.layout().member.exists()).map(|copy| quote(copy.path()))
+    }
+}
+
+impl LocalTarget<'_> {
+    /// Stages and tries the backup, and compares it with the member in `current_dir`.
+    fn review_backup(&mut self, current_dir: Option<&MemberDir>) -> Result<()> {
+        let LocalRestore { source, settings, bump_revision, consent, timeout, .. } = &self.restore;
+        let source = source.as_ref().context("no backup was requested")?;
+        let accepted = &consent.accept;
         let spinner = start_spinner("Checking the backup");
-        let mut backup = inspect(&dir.staged_backup_path())?;
+        let staging_dir = settings.data_dir.create_staging_dir()?;
+        let build_export = |url: &str| self.deployment.build_export(url);
+        let mut backup = source.open(&staging_dir, build_export, accepted, *timeout)?;
+        let current_facts = current_dir.and_then(|dir| self.restore.read_facts(dir));
+
         spinner.set_message("Restoring the backup next to the old data");
+        let current_revision = current_facts.as_ref().map_or(0, |facts| facts.revision);
         let options = StageOptions {
             backup: Some(&backup),
-            bump_revision,
+            bump_revision: *bump_revision,
+            current_revision,
             root_password: None,
             accepted,
-            timeout: self.timeout,
+            timeout: *timeout,
         };
-        let staged = stage_member(&self.settings, options)?;
-        dir.give_staged_member_to_owner()?;
-        crash::inject_after("stage");
-        let current_facts = self.read_facts(&self.current_dir);
+        let staged = stage_member(settings, &staging_dir, options)?;
+        settings.data_dir.give_staged_member_to_owner(&staging_dir)?;
         drop(spinner);
 
         backup.warnings.extend(staged.warnings.iter().cloned());
-        print_line(backup.compare(current_facts.as_ref()));
-        backup.check_cluster(current_facts.as_ref(), accepted)?;
-        Ok(PreparedRestore { backup, staged, current_facts, guard })
+        if *bump_revision == Some(0) || staged.revision <= current_revision {
+            let warning = describe_unraised_revision(staged.revision);
+            backup.warnings.push(format!("{warning}. Omit --bump-revision to avoid that"));
+        }
+        if matches!(source, BackupSource::OldData { .. }) && backup.facts.count_voters() > 1 {
+            backup.warnings.push(ONE_COPY_WARNING.to_owned());
+        }
+        backup.review(current_facts.as_ref(), accepted)?;
+
+        self.other_peer_urls = self.restore.list_other_peer_urls(current_dir, &backup)?;
+        self.staged = Some(staged);
+        self.deployment.review(&backup)?;
+        if self.deployment.can_stop_other_members() {
+            return Ok(());
+        }
+        self.check_other_members_stopped()
     }
 
-    fn lock(&self) -> Result<StagingGuard> {
-        let dir = self.settings.data_dir.clone();
-        let name = dir.path().display();
-        let lock = File::open(dir.path())
-            .with_context(|| format!("mount {name}, or create it for the member's user"))?;
-        lock.try_lock().with_context(|| format!("another restore is in progress in {name}"))?;
-        dir.check_member_can_move()?;
-        Ok(StagingGuard { dir, _lock: lock })
-    }
-
-    /// Checks that no other member of the old cluster responds. If the old data is lost, the members
-    /// are known from the settings, or from a `backup` that lists this one.
-    pub fn check_other_members_stopped(&self, backup: Option<&Backup>) -> Result<()> {
-        let config = &self.settings.config;
-        let own_urls = self.settings.peer_urls()?;
-        let own_id = self.current_dir.read_wal_metadata().ok().map(|owner| owner.member.0);
-        let is_own = |member: &MemberFacts| {
-            Some(member.id) == own_id || member.peer_urls.iter().any(|url| own_urls.contains(url))
-        };
-
-        let mut members = MemberFacts::read_file(&self.current_dir.db_path()).unwrap_or_default();
-        // A backup that does not list this member is being tried, and its cluster may keep running.
-        let backup_members = backup.map(|backup| &backup.facts.members);
-        members.extend(
-            backup_members.filter(|list| list.iter().any(is_own)).into_iter().flatten().cloned(),
-        );
-        let entries = config.initial_cluster.split(',').filter_map(|entry| entry.split_once('='));
-        members.extend(entries.filter(|(name, _)| *name != config.name).map(|(name, url)| {
-            MemberFacts { name: name.into(), peer_urls: vec![url.into()], ..MemberFacts::default() }
-        }));
-
-        let others = members.iter().filter(|member| !is_own(member));
-        let urls =
-            others.flat_map(|member| &member.peer_urls).filter_map(|url| Url::parse(url).ok());
-        let probes = urls.map(async |url| {
+    fn check_other_members_stopped(&self) -> Result<()> {
+        let probes = self.other_peer_urls.iter().map(async |url| {
             is_responding(url.host(), url.port())
                 .await
                 .then(|| url.as_str().escape_debug().to_string())
@@ -162,177 +324,49 @@ impl LocalRestore<'_> {
         let mut running: Vec<String> = responses.into_iter().flatten().collect();
         running.sort();
         running.dedup();
-        check_members_stopped(&running, &self.consent.accept)
+        check_members_stopped(&running, self.restore.consent)
     }
+}
 
-    /// Asks a question, unless `--yes` is set. Scripts that run without a terminal are not asked.
-    pub fn confirm(&self, question: &str) -> Result<()> {
-        if self.consent.yes || !std::io::stdin().is_terminal() {
-            return Ok(());
-        }
-        ask(question)
-    }
+const ONE_COPY_WARNING: &str = "this is the copy of one member. If it was behind when it stopped, \
+    the data of another member has later writes";
 
-    /// Replaces the member with the prepared one, and checks what it serves.
-    pub fn switch(
+impl LocalRestore<'_> {
+    /// Returns the peer URLs of the old cluster's other members. If the old data is lost, they are
+    /// known from the settings, or from a `backup` that lists this member.
+    fn list_other_peer_urls(
         &self,
-        prepared: &PreparedRestore,
-        deployment: &mut dyn LocalDeployment,
-    ) -> Result<()> {
-        let mut record =
-            self.record_restore(prepared, deployment).context("nothing was changed")?;
-        let undo_advice = match record.old_cluster_id {
-            Some(_) => format!("To return to the old data, run: {}", self.undo_command),
-            None => "The member has no readable log, so there is no undo.".to_owned(),
+        current_dir: Option<&MemberDir>,
+        backup: &Backup,
+    ) -> Result<Vec<Url>> {
+        let config = &self.settings.config;
+        let own_urls = self.settings.peer_urls()?;
+        let own_id = current_dir.and_then(|dir| Some(dir.read_wal_metadata().ok()?.member.0));
+        let is_own = |member: &MemberFacts| {
+            Some(member.id) == own_id || member.peer_urls.iter().any(|url| own_urls.contains(url))
         };
-        // The advice also comes first, in case this process is killed.
-        print_line(format_args!("Restoring. {undo_advice}"));
 
-        let dir = &prepared.guard.dir;
-        let mut replace_member = || {
-            self.stop(deployment)?;
-            let mut old_dirs = Vec::new();
-            if self.current_dir != *dir {
-                old_dirs.extend(self.current_dir.set_member_aside()?);
-            }
-            old_dirs.extend(dir.install_member(dir.staged().path())?);
-            for path in old_dirs {
-                let name = path.display();
-                print_line(format_args!("The replaced data stays in {name} until you delete it."));
-            }
-            crash::inject_after("install");
-            self.start(deployment, false)?;
-            record.is_finished = true;
-            record.save(&self.record_dir)
-        };
-        replace_member().map_err(|error| {
-            anyhow!("{error:#}\nFix the cause, and run this command again. {undo_advice}")
-        })
+        let current_members =
+            current_dir.and_then(|dir| MemberFacts::read_file(&dir.db_path()).ok());
+        let mut members = current_members.unwrap_or_default();
+        // A backup that does not list this member is being tried, and its cluster may keep running.
+        if backup.facts.members.iter().any(is_own) {
+            members.extend(backup.facts.members.iter().cloned());
+        }
+        let entries = config.initial_cluster.split(',').filter_map(|entry| entry.split_once('='));
+        members.extend(entries.filter(|(name, _)| *name != config.name).map(|(name, url)| {
+            MemberFacts { name: name.into(), peer_urls: vec![url.into()], ..MemberFacts::default() }
+        }));
+
+        let others = members.iter().filter(|member| !is_own(member));
+        let urls = others.flat_map(|member| &member.peer_urls);
+        Ok(urls.filter_map(|url| Url::parse(url).ok()).collect())
     }
 
-    fn record_restore(
-        &self,
-        prepared: &PreparedRestore,
-        deployment: &mut dyn LocalDeployment,
-    ) -> Result<RestoreRecord> {
-        // A member may have started while the question was open.
-        self.check_other_members_stopped(Some(&prepared.backup))?;
-
-        let backup_id = prepared.backup.facts.summarize();
-        let is_serving = self.check_serving(&self.current_dir).is_ok();
-        let facts = prepared.current_facts.as_ref();
-        let mut record = match RestoreRecord::load(&self.record_dir)? {
-            Some(record) if record.is_retried_by(&backup_id, is_serving, facts) => record,
-            _ => self.create_record(deployment)?,
-        };
-        record.begin_attempt(&backup_id, &prepared.staged);
-        record.save(&self.record_dir)?;
-        crash::inject_after("record");
-        Ok(record)
-    }
-
-    fn create_record(&self, deployment: &mut dyn LocalDeployment) -> Result<RestoreRecord> {
-        let record = RestoreRecord::new(self.current_dir.cluster_id());
-        fs::create_dir_all(&self.record_dir).context(self.record_dir.display().to_string())?;
-        deployment.save_settings(&record)?;
-        Ok(record)
-    }
-
-    /// Returns to the data from before the last restore, or to that of the cluster `requested_id`.
-    pub fn undo(
-        &self,
-        requested_id: Option<u64>,
-        deployment: &mut dyn LocalDeployment,
-    ) -> Result<()> {
-        let dir = &self.settings.data_dir;
-        let _guard = self.lock()?;
-        let mut record = RestoreRecord::load(&self.record_dir)?;
-        // A restore was killed before it changed anything. The one before it is not to be undone.
-        if dir.has_staging_dir() && record.as_ref().is_none_or(|record| record.is_finished) {
-            let empty_record =
-                RestoreRecord { is_finished: true, ..self.create_record(deployment)? };
-            record.insert(empty_record).save(&self.record_dir)?;
-        }
-
-        let target_id = RestoreRecord::choose_undo_target(
-            record.as_ref(),
-            requested_id,
-            &Vec::from_iter(self.current_dir.cluster_id().into_iter().chain(dir.cluster_id())),
-            &dir.list_set_aside(),
-            &self.consent.accept,
-        )?;
-        let old_dir = dir.find_member(target_id)?;
-        let is_in_place = old_dir == *dir && self.current_dir == *dir;
-        let unfinished_record = record.filter(|record| !record.is_finished);
-        if is_in_place && unfinished_record.is_none() {
-            print_line(describe_needless_undo(target_id, &dir.list_set_aside()));
-            return self.check_serving(dir).context("the member does not serve that data");
-        }
-
-        let old_facts = DataFacts::read_dir(&old_dir)?;
-        if !is_in_place {
-            let current_facts = self.read_facts(&self.current_dir);
-            print_line(format_facts(&[
-                ("Old data", Some(&old_facts)),
-                ("Current", current_facts.as_ref()),
-            ]));
-            self.check_other_members_stopped(None).context("nothing was changed")?;
-            self.confirm("Set the current data aside, and return to the old data?")?;
-        }
-
-        let mut record = unfinished_record.map_or_else(|| self.create_record(deployment), Ok)?;
-        record.begin_undo(target_id);
-        record.save(&self.record_dir)?;
-        let needs_peers = old_facts.members.iter().filter(|member| !member.is_learner).count() > 1;
-        let mut put_back = || {
-            if !is_in_place {
-                self.stop(deployment)?;
-                dir.put_back(target_id)?;
-                crash::inject_after("put back");
-            }
-            self.start(deployment, needs_peers)
-        };
-        put_back()
-            .map_err(|error| anyhow!("{error:#}\nFix the cause, and run this command again."))?;
-        record.is_finished = true;
-        record.save(&self.record_dir)?;
-
-        if needs_peers {
-            print_line(format_args!(
-                "The member has its old data, but is not checked, because it needs a quorum. Start \
-                 the other members. Where one has joined the restored cluster, run instead:\n  \
-                 {}={} --accept running-members",
-                self.undo_command,
-                ClusterId(target_id)
-            ));
-        }
-        Ok(())
-    }
-
-    fn stop(&self, deployment: &mut dyn LocalDeployment) -> Result<()> {
-        deployment.stop()?;
-        crash::inject_after("stop");
-        self.current_dir.check_unused()?;
-        self.settings.data_dir.check_unused()
-    }
-
-    /// Starts the member and the clients. Unless the member `needs_peers`, checks what it serves.
-    fn start(&self, deployment: &mut dyn LocalDeployment, needs_peers: bool) -> Result<()> {
-        let dir = &self.settings.data_dir;
-        deployment.start_member(needs_peers)?;
-        crash::inject_after("start");
-        if needs_peers {
-            return deployment.start_clients();
-        }
-
-        let spinner = start_spinner("Waiting for the member");
-        retry(self.timeout, || self.check_serving(dir)).context("see the member's log")?;
-        let facts = self.read_facts(dir);
-        drop(spinner);
-        deployment.start_clients()?;
-        let summary = facts.map_or("the data".to_owned(), |facts| facts.summarize());
-        print_line(format_args!("{} serves {summary}", self.settings.config.name));
-        Ok(())
+    fn wait_until_serving(&self) -> Result<()> {
+        let _spinner = start_spinner("Waiting for the member");
+        let check = || self.check_serving(&self.settings.data_dir);
+        retry(self.timeout, check).context("see the member's log")
     }
 
     /// Checks that the member is healthy, and has the ID that is stored in `dir`. This uses the HTTP

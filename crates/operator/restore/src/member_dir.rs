@@ -4,29 +4,37 @@
 //! | --- | --- |
 //! | `member` | The member's WAL and database |
 //! | `replaced-TIME` | The data directory of a former member, which only an administrator deletes |
-//! | `staging` | A data directory that is being prepared, and has never served a client |
-//! | `staging.db` | The copy of a backup that is being restored |
+//! | `.mainstay-staging` | A data directory that is being prepared, and has never served a client |
+//! | `.mainstay-upload.db` | The copy of a backup that is being restored |
+//! | `.mainstay-trash` | What is being deleted |
+//!
+//! The last three are deleted without a question, so they have names that no person would choose.
+//!
+//! The directory belongs to the member's user, who must not be able to direct root elsewhere. So
+//! every change goes through an [`OpenDirectory`].
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs;
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
-use mainstay_env_os::{OsDisk, create_private_directory, sync_directory};
-use mainstay_snapshot_file::read_latest_revision;
-use mainstay_types::{ClusterId, DataDir};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use mainstay_env_os::{OpenDirectory, OsDisk, inherit_owner, sync_directory};
+use mainstay_types::DataDir;
 use mainstay_wal::{SnapshotRecord, WalError, WalMetadata, WalReplay};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
-use serde::{Deserialize, Serialize};
+use rustix::fs::{RenameFlags, renameat_with};
 
-use crate::files::{format_now, list_dir, none_if_not_found};
+use crate::files::{list_dir, none_if_not_found};
+use crate::machine::MemberKind;
+use crate::{RestoreProgress, RestoreRecord, crash, is_old_data_name};
 
 const MEMBER: &str = DataDir::MEMBER;
-const STAGING: &str = "staging";
-const REPLACED_PREFIX: &str = "replaced-";
+const STAGING: &str = ".mainstay-staging";
+const UPLOAD: &str = ".mainstay-upload.db";
+const TRASH: &str = ".mainstay-trash";
+/// The data directory inside the staging directory.
+const STAGED_DATA: &str = "data";
 /// What a new member needs besides its database: two WAL segments, and its reserve for a full disk.
 const MEMBER_OVERHEAD_BYTES: u64 = 200_000_000;
 
@@ -34,32 +42,6 @@ const MEMBER_OVERHEAD_BYTES: u64 = 200_000_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberDir {
     path: PathBuf,
-}
-
-/// A former member whose data was set aside.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetAsideMember {
-    /// The name of its `replaced-TIME` directory.
-    pub dir_name: String,
-    /// The ID of its cluster.
-    pub cluster_id: u64,
-    /// Its own ID.
-    pub member_id: u64,
-}
-
-impl SetAsideMember {
-    /// Returns the lines for an error message that say how to return to each cluster's data.
-    pub fn describe_all(members: &[SetAsideMember]) -> String {
-        let mut members = members.to_vec();
-        members.sort_by(|left, right| left.dir_name.cmp(&right.dir_name));
-        let newest_dirs: BTreeMap<u64, String> =
-            members.into_iter().map(|member| (member.cluster_id, member.dir_name)).collect();
-        let describe = |(cluster_id, dir_name): (u64, String)| {
-            let dir_name = dir_name.escape_debug();
-            format!("\n  --undo={} returns to the data in {dir_name}", ClusterId(cluster_id))
-        };
-        newest_dirs.into_iter().map(describe).collect()
-    }
 }
 
 impl MemberDir {
@@ -97,7 +79,7 @@ impl MemberDir {
     pub fn has_held_member(&self) -> Result<bool> {
         for entry in self.with_path_context(fs::read_dir(&self.path))? {
             let name = self.with_path_context(entry)?.file_name();
-            if name == MEMBER || name.to_string_lossy().starts_with(REPLACED_PREFIX) {
+            if name == MEMBER || is_old_data_name(&name.to_string_lossy()) {
                 return Ok(true);
             }
         }
@@ -120,6 +102,13 @@ impl MemberDir {
         let snapshot = mainstay_wal::valid_snapshots(&OsDisk, &wal_dir)?.pop().unwrap_or_default();
         let replay = mainstay_wal::read(&OsDisk, &wal_dir, &snapshot)?;
         Ok((snapshot, replay))
+    }
+
+    /// Returns the term and index of the last log entry, unless the log is unreadable.
+    pub fn read_log_end(&self) -> Option<(u64, u64)> {
+        let (snapshot, replay) = self.read_log().ok()?;
+        let last_entry = replay.entries.last().map(|entry| (entry.term.0, entry.index.0));
+        Some(last_entry.unwrap_or((snapshot.term.0, snapshot.index.0)))
     }
 
     /// Returns the free space of the file system on which the directory is, or will be.
@@ -150,44 +139,76 @@ impl MemberDir {
         Ok(())
     }
 
-    /// Returns the data directory in which a new, restored or recovered member is prepared.
+    /// Opens the directory for a change.
+    pub fn open(&self) -> Result<OpenDirectory> {
+        self.with_path_context(OpenDirectory::open(&self.path))
+    }
+
+    /// Excludes other commands on this host until the result is dropped.
+    pub(crate) fn lock(&self) -> Result<OpenDirectory> {
+        let dir = self.open()?;
+        let result = dir.as_file().try_lock();
+        result.with_context(|| format!("another command is at work in {}", self.path.display()))?;
+        Ok(dir)
+    }
+
+    /// Returns the member that is staged, for reading.
     pub fn staged(&self) -> MemberDir {
-        MemberDir { path: self.path.join(STAGING).join("data") }
+        MemberDir { path: self.path.join(STAGING).join(STAGED_DATA) }
     }
 
     /// Returns where the copy of a backup is kept until it has been restored.
-    pub fn staged_backup_path(&self) -> PathBuf {
-        self.path.join("staging.db")
+    pub fn upload_path(&self) -> PathBuf {
+        self.path.join(UPLOAD)
+    }
+
+    /// Creates an empty file at [`MemberDir::upload_path`], which belongs to the directory's owner.
+    pub fn create_upload(&self) -> Result<File> {
+        let file = self.with_path_context(self.open()?.create_file(UPLOAD))?;
+        inherit_owner(&file);
+        Ok(file)
+    }
+
+    /// Deletes the file at [`MemberDir::upload_path`], if there is one.
+    pub fn delete_upload(&self) -> Result<()> {
+        let dir = self.open()?;
+        self.with_path_context(none_if_not_found(fs::remove_file(dir.entry(UPLOAD)))).map(drop)
     }
 
     /// Creates an empty directory in which to prepare a member, deleting any earlier one.
-    pub fn create_staging_dir(&self) -> Result<PathBuf> {
-        let staging_dir = self.path.join(STAGING);
-        self.with_path_context(none_if_not_found(fs::remove_dir_all(&staging_dir)))?;
-        self.with_path_context(create_private_directory(&staging_dir))?;
-        Ok(staging_dir)
+    pub fn create_staging_dir(&self) -> Result<StagingDir> {
+        let dir = self.open()?;
+        let create = || {
+            none_if_not_found(fs::remove_dir_all(dir.entry(STAGING)))?;
+            create_subdirectory(&dir, STAGING)?;
+            let staging_dir = dir.open_subdirectory(STAGING)?;
+            check_private(&staging_dir).map(|()| staging_dir)
+        };
+        Ok(StagingDir { dir: self.with_path_context(create())?, path: self.path.join(STAGING) })
     }
 
-    pub(crate) fn has_staging_dir(&self) -> bool {
-        self.path.join(STAGING).exists()
-    }
-
-    /// Deletes the staging directory and the copy of a backup.
+    /// Deletes everything that only an unfinished command needs.
     pub fn clear_staging(&self) -> Result<()> {
-        self.with_path_context(none_if_not_found(fs::remove_dir_all(self.path.join(STAGING))))?;
-        self.with_path_context(none_if_not_found(fs::remove_file(self.staged_backup_path())))?;
-        Ok(())
+        if !self.with_path_context(self.path.try_exists())? {
+            return Ok(());
+        }
+        let dir = self.open()?;
+        for name in [STAGING, TRASH] {
+            self.with_path_context(none_if_not_found(fs::remove_dir_all(dir.entry(name))))?;
+        }
+        self.delete_upload()
     }
 
     /// Gives the staged files to the owner of the old member. If that is missing or belongs to root,
     /// as after a manual restore, they go to the owner of this directory.
-    pub(crate) fn give_staged_member_to_owner(&self) -> Result<()> {
-        let member_owner = fs::metadata(self.path.join(MEMBER)).ok();
+    pub(crate) fn give_staged_member_to_owner(&self, staging_dir: &StagingDir) -> Result<()> {
+        let dir = self.open()?;
+        let member_owner = fs::symlink_metadata(dir.entry(MEMBER)).ok();
         let owner = match member_owner.filter(|owner| owner.uid() != 0) {
             Some(owner) => owner,
-            None => self.with_path_context(fs::metadata(&self.path))?,
+            None => self.with_path_context(dir.as_file().metadata())?,
         };
-        let mut pending_paths = vec![self.staged().path];
+        let mut pending_paths = vec![staging_dir.member().path];
         while let Some(path) = pending_paths.pop() {
             if self.with_path_context(fs::symlink_metadata(&path))?.is_dir() {
                 pending_paths.extend(list_dir(&path).into_iter().map(|(_, path)| path));
@@ -197,127 +218,190 @@ impl MemberDir {
         Ok(())
     }
 
-    fn new_replaced_path(&self) -> PathBuf {
-        loop {
-            let path = self.path.join(format!("{REPLACED_PREFIX}{}", format_now()));
-            if !path.exists() {
-                return path;
-            }
-        }
+    /// Returns the old data with this name, which need not exist.
+    pub fn old_data(&self, name: &str) -> MemberDir {
+        MemberDir { path: self.path.join(name) }
     }
 
-    /// Moves the member's files to a new `replaced-TIME` directory, which it returns. Returns `None`
-    /// if there are none.
-    pub fn set_member_aside(&self) -> Result<Option<PathBuf>> {
+    /// Returns the names of the old data, oldest first.
+    pub fn list_old_data(&self) -> Vec<String> {
+        // The directory of another user's copy cannot be searched, but is still worth listing.
+        let has_member =
+            |path: &Path| path.is_dir() && path.join(MEMBER).try_exists().unwrap_or(true);
+        let mut entries = list_dir(&self.path);
+        entries.retain(|(name, path)| is_old_data_name(name) && has_member(path));
+        entries.into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// Moves the member's files to the old data `name`, and returns that. Returns `None` if there are
+    /// no files.
+    pub fn set_member_aside(&self, name: &str) -> Result<Option<MemberDir>> {
         if !self.with_path_context(self.path.join(MEMBER).try_exists())? {
             return Ok(None);
         }
 
-        let replaced_dir = self.new_replaced_path();
-        self.with_path_context(create_private_directory(&replaced_dir))?;
-        if let Err(error) = fs::rename(self.path.join(MEMBER), replaced_dir.join(MEMBER)) {
+        let dir = self.open()?;
+        let set_aside = || {
+            create_subdirectory(&dir, name)?;
+            let old_dir = dir.open_subdirectory(name)?;
+            inherit_owner(old_dir.as_file());
+            move_member(&dir, &old_dir)
+        };
+        if let Err(error) = set_aside() {
             // Otherwise every failed attempt would leave another empty directory.
-            let _ = fs::remove_dir(&replaced_dir);
+            let _ = fs::remove_dir(dir.entry(name));
             return self.with_path_context(Err(error));
         }
-
-        self.with_path_context(sync_directory(&replaced_dir).and(sync_directory(&self.path)))?;
-        Ok(Some(replaced_dir))
+        Ok(Some(self.old_data(name)))
     }
 
-    /// Moves the member in `source_dir` into this directory, and clears the staging directory.
-    /// Returns where the former member was set aside, if there was one.
+    /// Puts the staged member in place. Any former member becomes the old data `name`, which is
+    /// returned.
     ///
     /// The two are exchanged atomically, because an unsupervised etcd that finds no member after a
     /// power failure would create an empty cluster.
-    pub fn install_member(&self, source_dir: &Path) -> Result<Option<PathBuf>> {
-        let member_dir = self.path.join(MEMBER);
-        let mut source_dir = source_dir.to_owned();
-        let mut is_exchanged = false;
-        if self.has_member()? {
-            let replaced_dir = self.new_replaced_path();
-            self.with_path_context(fs::rename(&source_dir, &replaced_dir))?;
-            source_dir = replaced_dir;
+    pub fn install_staged_member(&self, name: &str) -> Result<Option<MemberDir>> {
+        let dir = self.open()?;
+        let staging_dir = self.with_path_context(dir.open_subdirectory(STAGING))?;
+        let staged_dir = self.with_path_context(staging_dir.open_subdirectory(STAGED_DATA))?;
+        let has_member = self.with_path_context(self.path.join(MEMBER).try_exists())?;
+        let install = || {
+            if !has_member {
+                return move_member(&staged_dir, &dir);
+            }
+
+            fs::rename(staging_dir.entry(STAGED_DATA), dir.entry(name))?;
             // Sync before the exchange. Otherwise a power failure could leave the former member in
-            // `staging`, which is deleted.
-            self.with_path_context(sync_directory(&self.path))?;
-            let source = source_dir.join(MEMBER);
-            is_exchanged = match renameat_with(CWD, &member_dir, CWD, source, RenameFlags::EXCHANGE)
-            {
-                // NFS and older versions of ZFS cannot exchange directories.
-                Err(rustix::io::Errno::INVAL) => false,
-                result => self.with_path_context(result.map_err(Into::into)).map(|()| true)?,
-            };
-        }
-
-        let replaced_dir = if is_exchanged {
-            self.with_path_context(sync_directory(&source_dir))?;
-            Some(source_dir)
-        } else {
-            let replaced_dir = self.set_member_aside()?;
-            self.with_path_context(fs::rename(source_dir.join(MEMBER), &member_dir))?;
-            // The directory stays if it has other files.
-            let _ = fs::remove_dir(&source_dir);
-            replaced_dir
+            // the staging directory, which is deleted.
+            sync_directory(dir.path())?;
+            crash::inject_after("rename the staged member");
+            if !exchange_members(&dir, &staged_dir)? {
+                move_member(&staged_dir, &staging_dir)?;
+                move_member(&dir, &staged_dir)?;
+                move_member(&staging_dir, &dir)?;
+            }
+            Ok(())
         };
-        self.with_path_context(sync_directory(&self.path))?;
+        self.with_path_context(install())?;
         self.clear_staging()?;
-        Ok(replaced_dir)
+        Ok(has_member.then(|| self.old_data(name)))
     }
 
-    /// Lists the former members whose logs are readable, oldest first.
-    pub fn list_set_aside(&self) -> Vec<SetAsideMember> {
-        let identify = |(dir_name, path): (String, PathBuf)| {
-            let owner = MemberDir { path }.read_wal_metadata().ok()?;
-            Some(SetAsideMember {
-                dir_name,
-                cluster_id: owner.cluster.0,
-                member_id: owner.member.0,
-            })
-        };
-        let entries = list_dir(&self.path).into_iter();
-        entries.filter(|(name, _)| name.starts_with(REPLACED_PREFIX)).filter_map(identify).collect()
-    }
-
-    /// Returns the directory with this host's latest member of a cluster, in place or set aside.
-    pub fn find_member(&self, cluster_id: u64) -> Result<MemberDir> {
-        let set_aside = self.list_set_aside().into_iter();
-        let mut copies: Vec<MemberDir> =
-            set_aside.map(|member| MemberDir { path: self.path.join(member.dir_name) }).collect();
-        copies.push(self.clone());
-        copies.retain(|copy| copy.cluster_id() == Some(cluster_id));
-        let mut latest = copies.pop().with_context(|| {
-            format!("{} has no data of cluster {}", self.path.display(), ClusterId(cluster_id))
-        })?;
-
-        // An etcd that finds no data creates an empty member with the same IDs as before.
-        for copy in copies {
-            if copy.is_ahead_of(&latest) {
-                latest = copy;
+    /// Reverses whatever an unfinished restore has done here. Its member is deleted, because it has
+    /// never run, and the old one returns to its place. Both must be stopped.
+    pub fn put_back(&self, record: &RestoreRecord) -> Result<()> {
+        match record.observe(self)?.progress {
+            RestoreProgress::NotStarted | RestoreProgress::Recorded => return Ok(()),
+            RestoreProgress::Switching => {}
+            RestoreProgress::Superseded | RestoreProgress::Served => {
+                return Err(anyhow!("the member in {} has started meanwhile", self.path.display()));
             }
         }
-        Ok(latest)
-    }
 
-    /// Returns whether both directories have the same member, and this one has a higher revision.
-    fn is_ahead_of(&self, other: &MemberDir) -> bool {
-        let read = |dir: &MemberDir| {
-            let member_id = dir.read_wal_metadata().ok()?.member;
-            Some((member_id, read_latest_revision(&OsDisk, &dir.db_path()).ok()?))
-        };
-        read(self).zip(read(other)).is_some_and(|((id, revision), (other_id, other_revision))| {
-            id == other_id && revision > other_revision
-        })
-    }
-
-    /// Puts this host's latest member of a cluster in place, and sets any other one aside.
-    pub fn put_back(&self, cluster_id: u64) -> Result<()> {
-        let source = self.find_member(cluster_id)?;
-        if source != *self {
-            self.install_member(&source.path)?;
+        let name = &record.old_data_name;
+        let dir = self.open()?;
+        let is_unused =
+            |dir: &MemberDir| anyhow::Ok(record.classify(dir)? == Some(MemberKind::Unused));
+        if record.classify(&self.old_data(name))? == Some(MemberKind::Other) {
+            let old_dir = self.with_path_context(dir.open_subdirectory(name))?;
+            if !is_unused(self)? || !self.with_path_context(exchange_members(&dir, &old_dir))? {
+                self.with_path_context(delete_entry(&dir, &dir, MEMBER))?;
+                self.with_path_context(move_member(&old_dir, &dir))?;
+            }
+            crash::inject_after("exchange the old member");
+        } else if is_unused(self)? {
+            self.with_path_context(delete_entry(&dir, &dir, MEMBER))?;
         }
+
+        if is_unused(&self.old_data(name))? {
+            let old_dir = self.with_path_context(dir.open_subdirectory(name))?;
+            self.with_path_context(delete_entry(&dir, &old_dir, MEMBER))?;
+        }
+        // The directory stays if somebody has put other files there.
+        let _ = fs::remove_dir(dir.entry(name));
         Ok(())
     }
+
+    /// Deletes the old data `name`. An interruption leaves all of it or nothing under that name.
+    pub fn delete_old_data(&self, name: &str) -> Result<()> {
+        ensure!(is_old_data_name(name), "{name} is not the name of old data");
+        self.old_data(name).check_unused()?;
+        let dir = self.open()?;
+        self.with_path_context(delete_entry(&dir, &dir, name))
+    }
+}
+
+/// The directory in which a member is prepared. Only the user of this process can enter it, so the
+/// paths below it are safe for any code.
+pub struct StagingDir {
+    dir: OpenDirectory,
+    /// The path by which an administrator knows the directory.
+    path: PathBuf,
+}
+
+impl StagingDir {
+    /// Returns the data directory to prepare, which does not exist at first.
+    pub fn member(&self) -> MemberDir {
+        MemberDir { path: self.dir.entry(STAGED_DATA) }
+    }
+
+    /// Returns the path of a temporary file. It is short enough for a Unix socket.
+    pub(crate) fn temp_path(&self, name: &str) -> PathBuf {
+        self.dir.entry(name)
+    }
+
+    /// Replaces the paths in an error by those that an administrator knows.
+    pub fn clarify(&self, error: &anyhow::Error) -> anyhow::Error {
+        let open_path = self.dir.path().display().to_string();
+        anyhow!(format!("{error:#}").replace(&open_path, &self.path.display().to_string()))
+    }
+}
+
+fn create_subdirectory(dir: &OpenDirectory, name: &str) -> io::Result<()> {
+    match fs::DirBuilder::new().mode(0o700).create(dir.entry(name)) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        result => result,
+    }
+}
+
+/// Checks that nobody has replaced a new directory by one that they can write to.
+fn check_private(dir: &OpenDirectory) -> io::Result<()> {
+    // Some file systems have no modes.
+    let _ = dir.as_file().set_permissions(Permissions::from_mode(0o700));
+    let is_empty = fs::read_dir(dir.path())?.next().is_none();
+    // NFS may map this process to another user, so a new file shows who it is.
+    let own_uid = dir.create_file("owner")?.metadata()?.uid();
+    if !is_empty || dir.as_file().metadata()?.uid() != own_uid {
+        return Err(io::Error::other(format!("another user has replaced {STAGING}")));
+    }
+    Ok(())
+}
+
+fn move_member(source: &OpenDirectory, target: &OpenDirectory) -> io::Result<()> {
+    fs::rename(source.entry(MEMBER), target.entry(MEMBER))?;
+    sync_directory(target.path())?;
+    sync_directory(source.path())
+}
+
+/// Exchanges the members of two directories. Returns false if the file system cannot, like NFS and
+/// older versions of ZFS.
+fn exchange_members(left: &OpenDirectory, right: &OpenDirectory) -> io::Result<bool> {
+    match renameat_with(left.as_file(), MEMBER, right.as_file(), MEMBER, RenameFlags::EXCHANGE) {
+        Err(rustix::io::Errno::INVAL) => return Ok(false),
+        result => result?,
+    }
+    sync_directory(left.path())?;
+    sync_directory(right.path())?;
+    Ok(true)
+}
+
+/// Deletes `name` in `parent` if it exists, by way of the trash in `data_dir`.
+fn delete_entry(data_dir: &OpenDirectory, parent: &OpenDirectory, name: &str) -> io::Result<()> {
+    let trash = data_dir.entry(TRASH);
+    none_if_not_found(fs::remove_dir_all(&trash))?;
+    none_if_not_found(fs::rename(parent.entry(name), &trash))?;
+    sync_directory(parent.path())?;
+    none_if_not_found(fs::remove_dir_all(&trash)).map(drop)
 }
 
 /// Checks that `free_bytes` at `place` are enough for a new member with `data_bytes` of data.
@@ -331,3 +415,6 @@ pub fn check_space(place: impl Display, free_bytes: u64, data_bytes: u64) -> Res
     );
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

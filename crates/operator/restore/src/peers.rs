@@ -6,7 +6,8 @@ use anyhow::Result;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::Risk;
+use crate::terminal::print_line;
+use crate::{ConsentArgs, Risk};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -25,14 +26,21 @@ pub async fn is_responding(host: &str, port: u16) -> bool {
     tokio::time::timeout(PROBE_TIMEOUT, probe).await.unwrap_or(false)
 }
 
-/// Fails if any old member is `running`, unless that is `accepted`.
-pub fn check_members_stopped(running: &[String], accepted: &[Risk]) -> Result<()> {
+/// Fails if any old member is `running`, unless that is accepted. A dry run only says so, because it
+/// is meant to come before anybody stops a member.
+pub fn check_members_stopped(running: &[String], consent: &ConsentArgs) -> Result<()> {
     if running.is_empty() {
         return Ok(());
     }
+    if consent.dry_run {
+        let members = running.join(", ");
+        print_line(format_args!("Before the restore, stop these other members: {members}"));
+        return Ok(());
+    }
+
     let explanation = format!(
         "other members still respond, and could keep the old cluster running: {}. Stop them first",
         running.join(", ")
     );
-    Risk::RunningMembers.require(accepted, explanation)
+    Risk::RunningMembers.require(&consent.accept, explanation)
 }

@@ -1,6 +1,7 @@
-//! The errors that `--yes` does not pass, and the one flag that overrides them.
+//! How every command asks, the errors that `--yes` does not pass, and the flag that overrides them.
 
 use std::fmt::Display;
+use std::io::{self, IsTerminal as _, Write as _};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
@@ -13,20 +14,18 @@ pub enum Risk {
     NoChecksum,
     /// The backup was taken during a CORRUPT alarm.
     CorruptAlarm,
-    /// The backup has no member in common with the cluster that it replaces.
+    /// The backup is from another cluster than the data that it replaces.
     OtherCluster,
     /// The restored member did not start in isolation.
     FailedTrial,
     /// Something responds at an old member's address.
     RunningMembers,
-    /// None of the cluster's members would stay.
+    /// A cluster would be taken down, and none of its members would stay.
     RemoveAllMembers,
     /// The archive may have writes that the survivor lacks.
     ArchiveAhead,
     /// Somebody else's change would be reverted.
     RevertChanges,
-    /// Too few hosts have the old data to form a quorum.
-    NoQuorum,
 }
 
 impl Risk {
@@ -42,13 +41,40 @@ impl Risk {
     }
 }
 
-/// The flags with which an administrator agrees in advance.
+/// The flags that say whether a command may go ahead.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ConsentArgs {
-    /// Do not ask for confirmation.
+    /// Check and show what would be done, but change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask for confirmation. Required without a terminal.
     #[arg(long, short)]
     pub yes: bool,
     /// Continue despite an error that names this risk. May be repeated.
     #[arg(long, value_name = "RISK", value_delimiter = ',')]
     pub accept: Vec<Risk>,
+}
+
+impl ConsentArgs {
+    /// Fails if a question could not be asked, so that no work is done for it.
+    pub fn check_can_ask(&self) -> Result<()> {
+        ensure!(
+            self.yes || self.dry_run || io::stdin().is_terminal(),
+            "there is no terminal to ask for confirmation; pass --yes, or --dry-run to only look"
+        );
+        Ok(())
+    }
+
+    /// Asks a question unless `--yes` is set, and fails unless the reply is yes.
+    pub fn confirm(&self, question: &str) -> Result<()> {
+        if self.yes {
+            return Ok(());
+        }
+        self.check_can_ask()?;
+        write!(io::stderr(), "{question} [y/N] ")?;
+        let mut reply = String::new();
+        io::stdin().read_line(&mut reply)?;
+        ensure!(matches!(reply.trim().to_lowercase().as_str(), "y" | "yes"), "canceled");
+        Ok(())
+    }
 }

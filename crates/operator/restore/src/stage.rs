@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -24,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::etcd::{EtcdClientPool, HEALTH_PATH, http_get};
 use crate::process::{DATA_TIMEOUT_FACTOR, block_on, retry};
-use crate::{Backup, MemberDir, MemberSettings, Risk};
+use crate::{Backup, MemberDir, MemberSettings, Risk, StagingDir};
 
 /// Prefixes of the flags that concern the world outside a member's data directory. A trial runs with
 /// all other flags.
@@ -49,6 +48,8 @@ pub struct StageOptions<'a> {
     pub backup: Option<&'a Backup>,
     /// The amount to add to the revision. By default, it is raised above every one that was issued.
     pub bump_revision: Option<u64>,
+    /// The revision of the data that is being replaced, or 0 if that is unknown.
+    pub current_revision: i64,
     /// Enables authentication with this password, unless the backup has it enabled.
     pub root_password: Option<&'a str>,
     /// The risks that the administrator has accepted.
@@ -64,6 +65,8 @@ pub struct StagedMember {
     pub cluster_id: u64,
     /// Its first revision.
     pub revision: i64,
+    /// The term that it has reached in its trial.
+    pub(crate) term: u64,
     /// The size of the database.
     pub db_bytes: u64,
     /// What could not be checked.
@@ -71,12 +74,13 @@ pub struct StagedMember {
 }
 
 impl StagedMember {
-    /// Describes the member that is staged in `dir`.
-    pub fn read(dir: &MemberDir) -> Result<StagedMember> {
-        let staged_dir = dir.staged();
+    /// Describes the staged member in `staged_dir`.
+    pub fn read(staged_dir: &MemberDir) -> Result<StagedMember> {
+        let (_, log) = staged_dir.read_log()?;
         Ok(StagedMember {
-            cluster_id: staged_dir.read_wal_metadata()?.cluster.0,
+            cluster_id: log.metadata.cluster.0,
             revision: read_latest_revision(&OsDisk, &staged_dir.db_path())?,
+            term: log.hard_state.term.0,
             db_bytes: fs::metadata(staged_dir.db_path())?.len(),
             warnings: Vec::new(),
         })
@@ -84,20 +88,25 @@ impl StagedMember {
 }
 
 /// Stages and tries a member. The old member may be running, and is not affected.
-pub fn stage_member(settings: &MemberSettings, options: StageOptions<'_>) -> Result<StagedMember> {
-    let dir = &settings.data_dir;
-    let staging_dir = dir.create_staging_dir()?;
+pub fn stage_member(
+    settings: &MemberSettings,
+    staging_dir: &StagingDir,
+    options: StageOptions<'_>,
+) -> Result<StagedMember> {
     // A new token yields IDs that no earlier cluster has had, so old members cannot connect.
     let token = format!("restored-{}", UNIX_EPOCH.elapsed()?.as_nanos());
     if let Some(backup) = options.backup {
-        restore_backup(settings, backup, &token, options)
-            .with_context(|| format!("cannot restore {}", backup.path.display()))?;
+        restore_backup(settings, &staging_dir.member(), backup, &token, options)
+            .with_context(|| format!("cannot restore {}", backup.path.display()))
+            .map_err(|error| staging_dir.clarify(&error))?;
     }
 
     let trial = || {
         let warnings = settings.check_files()?;
         if let Some(binary) = &settings.invocation.binary {
-            run_trial(build_trial_command(settings, binary, &token)?, &staging_dir, options)?;
+            let command = build_trial_command(settings, &staging_dir.member(), binary, &token)?;
+            run_trial(command, staging_dir, options)
+                .map_err(|error| staging_dir.clarify(&error))?;
         }
         anyhow::Ok(warnings)
     };
@@ -111,11 +120,12 @@ pub fn stage_member(settings: &MemberSettings, options: StageOptions<'_>) -> Res
             vec![explanation]
         }
     };
-    Ok(StagedMember { warnings, ..StagedMember::read(dir)? })
+    Ok(StagedMember { warnings, ..StagedMember::read(&staging_dir.member())? })
 }
 
 fn restore_backup(
     settings: &MemberSettings,
+    staged_dir: &MemberDir,
     backup: &Backup,
     token: &str,
     options: StageOptions<'_>,
@@ -129,9 +139,9 @@ fn restore_backup(
     let name = &settings.config.name;
     let peer_urls = BTreeMap::from([(name.clone(), settings.peer_urls()?)]);
     let latest_revision = read_latest_revision(&OsDisk, &backup.path)?;
-    let unused_revision = choose_unused_revision(latest_revision, UNIX_EPOCH.elapsed()?);
+    let highest_revision = latest_revision.max(options.current_revision);
+    let unused_revision = choose_unused_revision(highest_revision, UNIX_EPOCH.elapsed()?);
     let accepts_corrupt = accepted.contains(&Risk::CorruptAlarm);
-    let staged_dir = dir.staged();
     let options = RestoreOptions {
         snapshot: &backup.path,
         data_dir: staged_dir.path(),
@@ -149,7 +159,12 @@ fn restore_backup(
 }
 
 /// Passes the settings as variables, because an older etcd ignores those that it does not know.
-fn build_trial_command(settings: &MemberSettings, binary: &Path, token: &str) -> Result<Command> {
+fn build_trial_command(
+    settings: &MemberSettings,
+    staged_dir: &MemberDir,
+    binary: &Path,
+    token: &str,
+) -> Result<Command> {
     let name = &settings.config.name;
     let peer_urls = settings.peer_urls()?;
     let members: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
@@ -158,7 +173,7 @@ fn build_trial_command(settings: &MemberSettings, binary: &Path, token: &str) ->
     let mut flags = settings.flags.clone();
     flags.retain(|name, _| !EXTERNAL_FLAG_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
     flags.extend([
-        ("data-dir", settings.data_dir.staged().path().display().to_string()),
+        ("data-dir", staged_dir.path().display().to_string()),
         ("advertise-client-urls", Vec::from_iter(client_urls).join(",")),
         ("initial-advertise-peer-urls", peer_urls.join(",")),
         ("initial-cluster", members.join(",")),
@@ -178,15 +193,17 @@ fn build_trial_command(settings: &MemberSettings, binary: &Path, token: &str) ->
 }
 
 /// Starts the member, waits until it is healthy, sets the root password, and stops it.
-fn run_trial(mut command: Command, staging_dir: &Path, options: StageOptions<'_>) -> Result<()> {
-    // The path of a Unix socket has at most 107 bytes, which a data directory may exceed.
-    let staging_handle = File::open(staging_dir)?;
-    let short_path = format!("/proc/{}/fd/{}", std::process::id(), staging_handle.as_raw_fd());
-    let client_url = format!("unix://{short_path}/client");
+fn run_trial(
+    mut command: Command,
+    staging_dir: &StagingDir,
+    options: StageOptions<'_>,
+) -> Result<()> {
+    let format_socket_url = |name| format!("unix://{}", staging_dir.temp_path(name).display());
+    let client_url = format_socket_url("client");
     command.env("ETCD_LISTEN_CLIENT_URLS", &client_url);
-    command.env("ETCD_LISTEN_PEER_URLS", format!("unix://{short_path}/peer"));
+    command.env("ETCD_LISTEN_PEER_URLS", format_socket_url("peer"));
 
-    let log_path = staging_dir.join("log");
+    let log_path = staging_dir.temp_path("log");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log_path)?);
     let name = command.get_program().display().to_string();
     let mut member = TrialMember(command.spawn().with_context(|| format!("cannot run {name}"))?);

@@ -1,4 +1,4 @@
-//! Output, questions and exit codes of the commands that an administrator runs.
+//! Output and exit codes of the commands that an administrator runs.
 //!
 //! Write errors are ignored, because a closed terminal must not abort a step halfway.
 
@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 /// Prints to standard output.
 pub fn print(text: impl Display) {
@@ -23,18 +23,15 @@ pub fn report(line: impl Display) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Asks a question, and fails unless the reply is yes.
-pub fn ask(question: &str) -> Result<()> {
-    write!(io::stderr(), "{question} [y/N] ")?;
-    let mut reply = String::new();
-    io::stdin().read_line(&mut reply)?;
-    ensure!(matches!(reply.trim().to_lowercase().as_str(), "y" | "yes"), "canceled");
-    Ok(())
-}
-
 /// Returns a command's exit code. After a failure, prints the error with its causes.
 pub fn to_exit_code(result: Result<()>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     report(format_args!("Error: {error:#}"));
     ExitCode::FAILURE
+}
+
+/// Quotes a word of a command that the administrator may paste into a shell.
+pub fn quote(word: impl AsRef<std::ffi::OsStr>) -> String {
+    let word = word.as_ref().to_string_lossy();
+    shlex::try_quote(&word).map_or_else(|_| word.escape_debug().to_string(), String::from)
 }

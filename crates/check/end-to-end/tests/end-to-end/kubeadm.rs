@@ -46,12 +46,45 @@ fn script_command(name: &str, root: &Path) -> Command {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
     let mut command = Command::new("bash");
     command.arg(path).arg("--root").arg(root).stdin(Stdio::null());
-    if name == "kubeadm-backup.sh" {
+    if name != "kubeadm-backup.sh" {
+        command.arg("--yes");
+    } else {
         command.env("ETCDCTL_DIAL_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
         command.env("ETCDCTL_COMMAND_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
     }
     command.env("ETCDCTL", mainstay_binary("etcdctl")).env("ETCDUTL", mainstay_binary("etcdutl"));
     command
+}
+
+/// Returns a shell that runs `command_line` with the scripts of `deploy/` in its search path.
+pub(crate) fn shell_with_scripts(command_line: &str) -> Command {
+    let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy");
+    let binary_dir = mainstay_binary("etcd").with_file_name("");
+    let search_path = format!("{}:{}:/usr/bin:/bin", deploy_dir.display(), binary_dir.display());
+    let mut command = Command::new("bash");
+    command.arg("-c").arg(format!("exec {command_line}")).stdin(Stdio::null());
+    command.env("PATH", search_path).env("ETCDCTL", mainstay_binary("etcdctl"));
+    command
+}
+
+/// Returns the command that some output recommends in its last line, with `--yes`.
+pub(crate) fn take_recommended_command(output: &str) -> String {
+    let command = output.lines().last().and_then(|line| line.strip_prefix("  "));
+    format!("{} --yes", command.unwrap_or_else(|| panic!("no command ends this:\n{output}")))
+}
+
+/// Returns the names in the output of `old-data list`.
+pub(crate) fn list_old_data(data_dir: &Path) -> Vec<String> {
+    let mut command = Command::new(mainstay_binary("mainstay-operator"));
+    let table = run_ok(command.args(["old-data", "list"]).arg(data_dir));
+    let names = table.split_whitespace().filter(|word| word.contains("/replaced-"));
+    names.map(str::to_owned).collect()
+}
+
+/// Returns the revision in the output of `etcdctl -w fields`.
+pub(crate) fn read_revision(fields: &str) -> i64 {
+    let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
+    revision.and_then(|number| number.parse().ok()).expect("the output has a header")
 }
 
 pub(crate) fn run(command: &mut Command) -> Output {
@@ -84,32 +117,60 @@ pub(crate) fn assert_rejected(command: &mut Command, reason: &str) {
     );
 }
 
-/// Kills a restore at each step in turn, and then its undo at each step. Checks that the member has
-/// its original data every time.
-pub(crate) fn check_undo_after_each_step(
+/// Kills a restore at each step in turn, and then gets the original data back: with an abort, or else
+/// with a restore of the old data. Those are killed at each step too. `restore_command` gets the
+/// command's only argument.
+pub(crate) fn check_way_back_after_each_step(
     directory: &Path,
-    restore_command: impl Fn() -> Command,
-    undo_command: impl Fn() -> Command,
+    data_dir: &Path,
+    backup: &Path,
+    restore_command: impl Fn(&str) -> Command,
     etcdctl: impl Fn(&[&str]) -> String,
 ) {
     // The binary kills itself once after each step, and records that in the given directory.
-    let is_killed = |mut command: Command, kills_dir: &str| {
+    let run_once = |argument: &str, kills_dir: &str| {
         let kills_dir = directory.join(kills_dir);
         fs::create_dir_all(&kills_dir).expect("create the directory");
-        let output = run(command.env("MAINSTAY_OPERATOR_CRASHES", kills_dir));
-        assert!(matches!(output.status.code(), Some(0) | None), "{output:?}");
-        output.status.code().is_none()
+        run(restore_command(argument).env("MAINSTAY_OPERATOR_CRASHES", kills_dir))
+    };
+    let run_to_end = |argument: &str, kills_dir: &str| loop {
+        let output = run_once(argument, kills_dir);
+        if output.status.code().is_some() {
+            break output;
+        }
     };
 
+    let mut abort_count = 0;
+    let mut return_count = 0;
     for step in 0.. {
         let value = format!("original-{step}");
-        etcdctl(&["put", "key", &value]);
-        let is_restore_killed = is_killed(restore_command(), "restore-kills");
-        while is_killed(undo_command(), &format!("undo-kills-{step}")) {}
+        let revision = read_revision(&etcdctl(&["put", "key", &value, "-w", "fields"]));
+        let old_names = list_old_data(data_dir);
+        let restore_status = run_once(&backup.display().to_string(), "restore-kills").status;
+        assert!(matches!(restore_status.code(), Some(0) | None), "{restore_status}");
+
+        let abort_output = run_to_end("--abort", &format!("abort-kills-{step}"));
+        let stderr = to_string_lossy(&abort_output.stderr);
+        let names = list_old_data(data_dir);
+        if names == old_names {
+            // The last attempt finds nothing to do if the one before it was killed at its very end.
+            assert!(
+                abort_output.status.success() || stderr.contains("nothing to abort"),
+                "{stderr}"
+            );
+            let restored_revision = read_revision(&etcdctl(&["get", "key", "-w", "fields"]));
+            assert_eq!(restored_revision, revision, "the old cluster is as it was");
+            abort_count += 1;
+        } else {
+            assert!(stderr.contains(&names[0]) || stderr.contains("nothing to abort"), "{stderr}");
+            let output = run_to_end(&names[0], "return-kills");
+            assert!(output.status.success(), "{output:?}");
+            return_count += 1;
+        }
         assert_eq!(etcdctl(&["get", "key", "--print-value-only"]).trim(), value);
 
-        if !is_restore_killed {
-            return assert!(step >= 5, "the restore was killed only {step} times");
+        if restore_status.success() {
+            return assert!(abort_count >= 6 && return_count >= 4, "{abort_count}, {return_count}");
         }
     }
 }
@@ -181,9 +242,7 @@ impl KubeadmNode {
 
     /// Writes a key, and returns the revision.
     fn put(&self) -> i64 {
-        let fields = self.etcdctl(&["put", "counter", "1", "-w", "fields"]);
-        let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
-        revision.and_then(|number| number.parse().ok()).expect("a revision")
+        read_revision(&self.etcdctl(&["put", "counter", "1", "-w", "fields"]))
     }
 
     /// Replaces the manifest atomically, and waits until the restarted member responds.
@@ -343,9 +402,8 @@ fn kubeadm_restore_resets_host_path_and_disarms_nospace() {
     assert!(!node.root.join("var/lib/etcd-from-backup/member").exists());
     assert!(snapshot.exists(), "the snapshot stays where it is");
 
-    run_ok(script_command("kubeadm-restore.sh", &node.root).arg("--undo"));
+    run_ok(&mut shell_with_scripts(&take_recommended_command(&stdout)));
     assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
-    assert!(node.root.join("var/lib/etcd-from-backup/member").exists());
 }
 
 #[test]
@@ -403,7 +461,7 @@ fn check_rejected_restores(node: &KubeadmNode, directory: &Path, snapshot: &Path
 }
 
 #[test]
-fn kubeadm_restore_can_be_undone_if_member_does_not_start() {
+fn kubeadm_restore_can_be_aborted_if_member_does_not_start() {
     let directory = TestDirectory::new("kubeadm-back");
     let node = KubeadmNode::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
@@ -419,47 +477,41 @@ fn kubeadm_restore_can_be_undone_if_member_does_not_start() {
     let stderr = to_string_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
 
-    assert!(stderr.contains("run: cluster-restore.sh --undo"), "{stderr}");
+    let abort_command = take_recommended_command(&stderr);
+    assert!(abort_command.contains("--abort"), "{stderr}");
+    let output = run(&mut shell_with_scripts(&format!("{abort_command} --timeout 1")));
+    assert!(to_string_lossy(&output.stderr).contains("the old data is back"), "{output:?}");
 
     let kubelet = FakeKubelet::start(&root, &directory.path().join("second"));
     let node = KubeadmNode { root, client_url, kubelet };
-    run_ok(script_command("cluster-restore.sh", &node.root).arg("--undo"));
     assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
 }
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs a debug build, which can kill itself")]
-fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
-    let directory = TestDirectory::new("kubeadm-undo");
+fn original_data_returns_wherever_restore_abort_and_return_are_killed() {
+    let directory = TestDirectory::new("kubeadm-kills");
     let node = KubeadmNode::new(directory.path());
     node.put();
     let snapshot = directory.path().join("etcd.db");
     run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
     node.restore(&snapshot);
 
-    let command_with = |arg: &Path| {
+    let command_with = |arg: &str| {
         let mut command = script_command("cluster-restore.sh", &node.root);
         // A release cannot kill itself. The script runs the operator that is next to etcdctl.
         command.env("ETCDCTL", development_binary("etcdctl"));
         command.arg(arg);
         command
     };
-    check_undo_after_each_step(
-        directory.path(),
-        || command_with(&snapshot),
-        || command_with(Path::new("--undo")),
-        |args| node.etcdctl(args),
-    );
-}
-
-/// Returns the cluster ID in the output of `etcdctl -w fields`, in hexadecimal.
-pub(crate) fn read_cluster_id(fields: &str) -> String {
-    let id = fields.lines().find_map(|line| line.strip_prefix("\"ClusterID\" : "));
-    format!("{:x}", id.expect("the output has a header").parse::<u64>().expect("a number"))
+    let data_dir = node.root.join("var/lib/etcd");
+    check_way_back_after_each_step(directory.path(), &data_dir, &snapshot, command_with, |args| {
+        node.etcdctl(args)
+    });
 }
 
 #[test]
-fn undo_brings_back_keys_of_requested_cluster() {
+fn restore_of_old_data_brings_back_its_keys() {
     let directory = TestDirectory::new("kubeadm-keys");
     let node = KubeadmNode::new(directory.path());
     node.put();
@@ -468,22 +520,16 @@ fn undo_brings_back_keys_of_requested_cluster() {
     let keys_path = node.root.join("etc/kubernetes/encryption/config.yaml");
     fs::create_dir_all(keys_path.with_file_name("")).unwrap();
 
-    // Each cluster's keys are its ID.
-    let mut cluster_ids = Vec::new();
-    for is_replaced in [true, true, false] {
-        let cluster_id = read_cluster_id(&node.etcdctl(&["get", "key", "-w", "fields"]));
-        fs::write(&keys_path, &cluster_id).unwrap();
-        cluster_ids.push(cluster_id);
-        if is_replaced {
-            node.restore(&snapshot);
-        }
+    let mut ways_back = Vec::new();
+    for keys in ["first", "second"] {
+        fs::write(&keys_path, keys).unwrap();
+        ways_back.push((take_recommended_command(&node.restore(&snapshot)), keys));
     }
+    fs::write(&keys_path, "third").unwrap();
 
-    for cluster_id in cluster_ids {
-        run_ok(
-            script_command("cluster-restore.sh", &node.root).arg(format!("--undo={cluster_id}")),
-        );
-        assert_eq!(fs::read_to_string(&keys_path).unwrap(), cluster_id);
+    for (command, keys) in ways_back {
+        run_ok(&mut shell_with_scripts(&command));
+        assert_eq!(fs::read_to_string(&keys_path).unwrap(), keys);
     }
 }
 

@@ -19,7 +19,9 @@ use mainstay_end_to_end::{
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{MemberPorts, until};
 
-use crate::kubeadm::{has_old_data, run_ok};
+use crate::kubeadm::{
+    has_old_data, read_revision, run_ok, shell_with_scripts, take_recommended_command,
+};
 use crate::long_timeouts;
 
 /// Per-step timeout for restores that are expected to time out. It must be long enough for the
@@ -199,6 +201,19 @@ impl ControlPlaneHost {
             .arg(backup_dir)
             .output()
             .expect("bash runs")
+    }
+
+    /// Runs the command with which some output ends, and returns its own output.
+    fn follow_recommendation(&self, output: &[u8]) -> String {
+        let command_line = take_recommended_command(&to_text(output));
+        run_ok(shell_with_scripts(&command_line).env("CRICTL", &self.crictl))
+    }
+
+    /// Stops the member by removing its manifest.
+    fn stop_etcd(&self) {
+        fs::remove_file(self.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml")))
+            .expect("the file exists");
+        until("etcd exits", || self.kubelet.pid("etcd").is_none());
     }
 
     /// Waits until all pods of the host are running and etcd is healthy.
@@ -430,9 +445,7 @@ fn cluster_restore_script_recovers_three_hosts_from_one_backup() {
 
     // The operator stops the pods of the other hosts and deletes their data.
     for host in &hosts[1..] {
-        fs::remove_file(host.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml")))
-            .expect("the file exists");
-        until("etcd exits", || host.kubelet.pid("etcd").is_none());
+        host.stop_etcd();
         fs::remove_dir_all(host.path("var/lib/etcd/member")).expect("the directory exists");
     }
     let output = hosts[0].restore(&backup_dir, &[]);
@@ -474,6 +487,54 @@ fn cluster_restore_script_recovers_three_hosts_from_one_backup() {
         3,
         "{members}"
     );
+}
+
+/// Follows "With several nodes" in the kubeadm guide twice: with a backup, and with the old data.
+#[test]
+fn three_hosts_go_back_after_restore_of_wrong_backup() {
+    let directory = TestDirectory::new("openshift-back");
+    let hosts = start_three_hosts(&directory);
+    let backup_dir = directory.path().join("backup");
+    assert!(hosts[0].backup(&backup_dir).status.success());
+    hosts[1].run_etcdctl(&["put", "key", "original"]);
+    hosts[0].run_etcdctl(&["get", "key"]);
+
+    let mut command_line = format!(
+        "cluster-restore.sh --root {} --yes {}",
+        hosts[0].root.display(),
+        backup_dir.display()
+    );
+    let mut revision = 0;
+    for expected_value in ["", "original"] {
+        let run_restore = |flags: &str| {
+            let mut shell = shell_with_scripts(&format!("{command_line} {flags}"));
+            run_ok(shell.env("CRICTL", &hosts[0].crictl))
+        };
+        let pid = hosts[0].kubelet.pid("etcd");
+        let stdout = run_restore("--dry-run");
+        assert!(stdout.contains(&hosts[2].peer_url()), "it names the members to stop: {stdout}");
+        assert_eq!(hosts[0].kubelet.pid("etcd"), pid);
+
+        for host in &hosts[1..] {
+            host.stop_etcd();
+        }
+        command_line = take_recommended_command(&run_restore(""));
+        for host in &hosts[1..] {
+            let data_dir = host.path("var/lib/etcd").display().to_string();
+            run_ok(&mut shell_with_scripts(&format!(
+                "mainstay-operator set-data-aside {data_dir}"
+            )));
+            join_host(&hosts[0], host);
+        }
+
+        for host in &hosts {
+            let value = host.run_etcdctl(&["get", "key", "--print-value-only"]);
+            assert_eq!(value.trim(), expected_value);
+        }
+        let fields = hosts[2].run_etcdctl(&["put", "other", "1", "-w", "fields"]);
+        assert!(read_revision(&fields) > revision, "{fields}");
+        revision = read_revision(&fields);
+    }
 }
 
 #[test]
@@ -665,7 +726,8 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
     let output = restore(&valid_backup);
     fs::write(&ca_file, "").expect("the file is writable");
     assert_rejected(output, "static-pod-resources/etcd-certs/ca.crt, which cannot be read");
-    assert_rejected(restore(&directory.path().join("missing")), "cannot read");
+    assert_rejected(host.restore(&directory.path().join("missing"), &["--yes"]), "cannot read");
+    assert_rejected(restore(&snapshot), "pass --yes");
     assert_rejected(
         restore(&write_backup("no-db", &[], &[&tarball_bytes])),
         "has no file snapshot_*.db",
@@ -724,15 +786,15 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
     assert_eq!((host.file_sizes(), container_pids()), (files_before.clone(), pids_before.clone()));
 }
 
-/// Checks that a restore has failed, and undoes it as its error says.
-fn undo(host: &ControlPlaneHost, output: &Output) {
+/// Checks that a restore has failed, and aborts it as its error says.
+fn abort(host: &ControlPlaneHost, output: &Output) {
     let stderr = to_text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("run: cluster-restore.sh --undo"), "{stderr}");
-    run_ok(host.script_command("cluster-restore.sh").arg("--undo"));
+    assert!(stderr.trim_end().ends_with("--abort"), "{stderr}");
+    host.follow_recommendation(&output.stderr);
 }
 
-/// Checks that a restore times out on a container that ignores SIGTERM, and can be undone.
+/// Checks that a restore times out on a container that ignores SIGTERM, and can be aborted.
 fn check_restore_with_unstoppable_container(host: &ControlPlaneHost, backup_dir: &Path) {
     let manifest = host.path(&format!("{MANIFESTS_DIR}/kube-scheduler-pod.yaml"));
     let unstoppable_command =
@@ -761,7 +823,7 @@ fn check_restore_with_unstoppable_container(host: &ControlPlaneHost, backup_dir:
         to_text(&output.stdout)
     );
 
-    undo(host, &output);
+    abort(host, &output);
     host.wait_for_pods();
     assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
 
@@ -773,7 +835,7 @@ fn check_restore_with_unstoppable_container(host: &ControlPlaneHost, backup_dir:
 }
 
 #[test]
-fn cluster_restore_script_can_be_undone_or_retried_after_partial_failure() {
+fn cluster_restore_script_can_be_aborted_or_retried_after_partial_failure() {
     let directory = TestDirectory::new("openshift-half");
     let host = ControlPlaneHost::start_single_host(directory.path());
     let backup_dir = directory.path().join("backup");
@@ -795,9 +857,9 @@ fn cluster_restore_script_can_be_undone_or_retried_after_partial_failure() {
         output
     };
 
-    // One undo reverts both attempts.
+    // One abort reverts both attempts.
     run_failing_restore();
-    undo(&host, &run_failing_restore());
+    abort(&host, &run_failing_restore());
     host.wait_for_pods();
     assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
 

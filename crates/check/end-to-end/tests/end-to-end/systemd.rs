@@ -2,9 +2,9 @@
 //! that runs Debian's unit. `.ci/hosts` covers the real systemd.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use mainstay_end_to_end::{
     TestDirectory, development_binary, free_ports, mainstay_binary, write_executable_script,
@@ -13,7 +13,8 @@ use mainstay_testing::{MemberPorts, until};
 
 use crate::archive::post_json;
 use crate::kubeadm::{
-    assert_rejected, check_undo_after_each_step, read_cluster_id, run, run_ok, to_string_lossy,
+    assert_rejected, check_way_back_after_each_step, list_old_data, read_revision, run, run_ok,
+    take_recommended_command, to_string_lossy,
 };
 use crate::long_timeouts;
 
@@ -98,7 +99,7 @@ impl SystemdHost {
             // A child forked by another test may still hold the file open for writing (`ETXTBSY`).
             until("the script can be executed", || Command::new(&path).arg("--").output().is_ok());
         }
-        run_ok(host.command("systemctl").args(["start", "etcd"]));
+        host.systemctl("start");
         host
     }
 
@@ -127,16 +128,29 @@ impl SystemdHost {
         command
     }
 
-    fn restore_command(&self) -> Command {
-        let mut command = self.command("mainstay-operator");
-        command.args(["systemd-restore", "backup.db"]);
+    /// Returns a shell that runs `command_line`, without a terminal.
+    fn shell(&self, command_line: &str) -> Command {
+        let mut command = self.command("bash");
+        command.arg("-c").arg(format!("exec {command_line}")).stdin(Stdio::null());
         command
     }
 
-    fn undo_command(&self) -> Command {
+    fn restore_command(&self) -> Command {
+        self.restore_command_with("backup.db")
+    }
+
+    fn restore_command_with(&self, argument: &str) -> Command {
         let mut command = self.command("mainstay-operator");
-        command.args(["systemd-restore", "--undo"]);
+        command.args(["systemd-restore", "--yes", argument]);
         command
+    }
+
+    fn systemctl(&self, action: &str) {
+        run_ok(self.command("systemctl").args([action, "etcd"]));
+    }
+
+    fn read_value(&self) -> String {
+        self.etcdctl(&["get", "key", "--print-value-only"]).trim().to_owned()
     }
 
     fn etcdctl(&self, args: &[&str]) -> String {
@@ -157,7 +171,7 @@ fn restore_with_debian_unit_uses_name_and_data_dir_from_environment_file() {
     let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
     assert_eq!(revision.map(str::len), Some(14), "the revision comes from the clock: {fields}");
 
-    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    host.systemctl("stop");
     fs::remove_dir_all(host.root.join("data/member")).expect("remove the directory");
     run_ok(&mut host.restore_command());
     assert_eq!(host.etcdctl(&["get", "key"]), "key\nsaved\n");
@@ -204,11 +218,11 @@ fn restore_with_unusable_unit_or_snapshot_stops_nothing() {
 
     assert_eq!(host.pid(), pid);
     assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
-    assert!(!host.root.join("data/staging").exists());
+    assert!(!host.root.join("data/.mainstay-staging").exists());
 }
 
 #[test]
-fn restore_that_member_does_not_serve_fails_and_can_be_undone() {
+fn restore_that_member_does_not_serve_fails_and_can_be_aborted() {
     let directory = TestDirectory::new("systemd-rollback");
     let host = SystemdHost::with_backup(directory.path());
 
@@ -221,76 +235,238 @@ fn restore_that_member_does_not_serve_fails_and_can_be_undone() {
         assert!(output.status.code() == Some(1) && stderr.contains(reason), "{stderr}");
 
         host.write_file("before-start", "");
-        assert!(stderr.contains("run: mainstay-operator systemd-restore --undo"), "{stderr}");
-        run_ok(&mut host.undo_command());
-        assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
+        let abort_command = take_recommended_command(&stderr);
+        assert_eq!(abort_command, "mainstay-operator systemd-restore --abort --yes");
+        run_ok(&mut host.shell(&abort_command));
+        assert_eq!(host.read_value(), "later");
+        assert_eq!(list_old_data(&host.root), [""; 0], "the abort leaves nothing behind");
     }
 }
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs a debug build, which can kill itself")]
-fn undo_returns_original_data_wherever_restore_and_undo_are_killed() {
-    let directory = TestDirectory::new("systemd-undo");
+fn original_data_returns_wherever_restore_abort_and_return_are_killed() {
+    let directory = TestDirectory::new("systemd-kills");
     let host = SystemdHost::with_backup(directory.path());
     run_ok(&mut host.restore_command());
 
     // A release cannot kill itself. The host's root comes first in its search path.
     let operator = development_binary("mainstay-operator");
-    std::os::unix::fs::symlink(operator, host.root.join("mainstay-operator")).unwrap();
+    symlink(operator, host.root.join("mainstay-operator")).unwrap();
 
-    check_undo_after_each_step(
+    check_way_back_after_each_step(
         directory.path(),
-        || host.restore_command(),
-        || host.undo_command(),
+        &host.root.join("data"),
+        Path::new("backup.db"),
+        |argument| host.restore_command_with(argument),
         |args| host.etcdctl(args),
     );
 }
 
 #[test]
-fn undo_returns_to_cluster_that_served_after_its_restore_had_failed() {
-    let directory = TestDirectory::new("systemd-unfinished");
+fn going_back_raises_revision_so_that_watchers_list_again() {
+    let directory = TestDirectory::new("systemd-back");
     let host = SystemdHost::with_backup(directory.path());
+    // This revision is ahead of the clock, from which the next one would be derived.
+    let stdout = run_ok(host.restore_command().args(["--bump-revision", "90000000000000"]));
+    assert!(!stdout.contains("miss changes"), "{stdout}");
+    let seen_revision = read_revision(&host.etcdctl(&["put", "key", "wrong", "-w", "fields"]));
+
+    let stdout = run_ok(&mut host.shell(&take_recommended_command(&stdout)));
+    assert_eq!(host.read_value(), "later");
+    let watch_command = format!(
+        "etcdctl --endpoints {} --dial-timeout 1m watch key --rev {}",
+        host.client_url,
+        seen_revision + 1
+    );
+    let stderr = to_string_lossy(&run(&mut host.shell(&watch_command)).stderr);
+    assert!(stderr.contains("compacted"), "{stderr}");
+
+    run_ok(&mut host.shell(&take_recommended_command(&stdout)));
+    assert_eq!(host.read_value(), "wrong");
+}
+
+#[test]
+fn restore_without_higher_revision_warns_about_watchers() {
+    let directory = TestDirectory::new("systemd-bump");
+    let host = SystemdHost::with_backup(directory.path());
+    let stdout = run_ok(host.restore_command().args(["--bump-revision", "0"]));
+    assert!(stdout.contains("miss changes"), "{stdout}");
+}
+
+#[test]
+fn old_data_includes_writes_that_only_its_log_has() {
+    let directory = TestDirectory::new("systemd-log");
+    let host = SystemdHost::with_backup(directory.path());
+    let db_path = host.root.join("data/member/snap/db");
+    host.systemctl("stop");
+    let earlier_db = fs::read(&db_path).unwrap();
+    host.systemctl("start");
+    host.etcdctl(&["put", "key", "only in the log"]);
+    host.systemctl("stop");
+    // After a power failure, the database lags in the same way.
+    fs::write(&db_path, earlier_db).unwrap();
+
+    let stdout = run_ok(&mut host.restore_command());
+    run_ok(&mut host.shell(&take_recommended_command(&stdout)));
+    assert_eq!(host.read_value(), "only in the log");
+}
+
+#[test]
+fn abort_never_reverts_restore_that_has_served() {
+    let directory = TestDirectory::new("systemd-stale");
+    let host = SystemdHost::with_backup(directory.path());
+    let assert_abort_refused = |reason: &str| {
+        let output = run(&mut host.restore_command_with("--abort"));
+        let stderr = to_string_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && stderr.contains(reason), "{stderr}");
+        assert_eq!(host.read_value(), "months later");
+        stderr
+    };
+
+    // The restore fails, but the administrator starts its member by hand.
     host.write_file("before-start", "exit 1");
     assert!(!run(&mut host.restore_command()).status.success());
     host.write_file("before-start", "");
+    host.systemctl("start");
+    host.etcdctl(&["put", "key", "months later"]);
+    let way_back = take_recommended_command(&assert_abort_refused("cannot return as it was"));
 
-    run_ok(host.command("systemctl").args(["start", "etcd"]));
-    host.etcdctl(&["put", "key", "second backup"]);
-    host.etcdctl(&["snapshot", "save", "backup.db"]);
-    host.etcdctl(&["put", "key", "newest"]);
-    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    let stderr = to_string_lossy(&run(&mut host.restore_command()).stderr);
+    assert!(stderr.contains("had already restored"), "{stderr}");
+    assert_rejected(&mut host.restore_command_with("missing.db"), "cannot read");
+    assert_abort_refused("nothing to abort");
 
-    run_ok(&mut host.restore_command());
-    run_ok(&mut host.undo_command());
-    assert_eq!(host.etcdctl(&["get", "key"]), "key\nnewest\n");
+    run_ok(&mut host.shell(&way_back));
+    assert_eq!(host.read_value(), "later");
 }
 
 #[test]
-fn needless_undo_lists_other_data_and_checks_member() {
-    let directory = TestDirectory::new("systemd-needless");
-    let host = SystemdHost::with_backup(directory.path());
-    run_ok(&mut host.restore_command());
-    run_ok(&mut host.undo_command());
-
-    let stdout = run_ok(&mut host.undo_command());
-    assert!(stdout.contains("nothing to undo") && stdout.contains("--undo="), "{stdout}");
-    run_ok(host.command("systemctl").args(["stop", "etcd"]));
-    let stderr = to_string_lossy(&run(&mut host.undo_command()).stderr);
-    assert!(stderr.contains("does not serve"), "{stderr}");
-}
-
-#[test]
-fn undo_replaces_empty_member_with_same_ids() {
+fn going_back_tells_apart_clusters_with_same_ids() {
     let directory = TestDirectory::new("systemd-same-ids");
     let host = SystemdHost::with_backup(directory.path());
-    let cluster_id = read_cluster_id(&host.etcdctl(&["get", "key", "-w", "fields"]));
-    run_ok(host.command("systemctl").args(["stop", "etcd"]));
-    run_ok(host.command("mainstay-operator").args(["set-data-aside", "data"]));
-    run_ok(host.command("systemctl").args(["start", "etcd"]));
+    host.systemctl("stop");
+    run_ok(&mut host.shell("mainstay-operator set-data-aside data"));
+    host.systemctl("start");
+    host.etcdctl(&["put", "key", "second life"]);
 
-    let undo_flag = format!("--undo={cluster_id}");
-    run_ok(host.command("mainstay-operator").args(["systemd-restore", &undo_flag]));
-    assert_eq!(host.etcdctl(&["get", "key"]), "key\nlater\n");
+    let stdout = run_ok(&mut host.restore_command());
+    run_ok(&mut host.shell(&take_recommended_command(&stdout)));
+    assert_eq!(host.read_value(), "second life");
+
+    let oldest_path = list_old_data(&host.root).pop().unwrap();
+    let (_, bare_name) = oldest_path.rsplit_once('/').unwrap();
+    run_ok(&mut host.restore_command_with(bare_name));
+    assert_eq!(host.read_value(), "later");
+}
+
+#[test]
+fn old_data_is_listed_newest_first_and_deleted_only_by_name() {
+    let directory = TestDirectory::new("systemd-old-data");
+    let host = SystemdHost::with_backup(directory.path());
+    // Tutorials save snapshots into the data directory.
+    fs::rename(host.root.join("backup.db"), host.root.join("data/staging.db")).unwrap();
+    run_ok(&mut host.restore_command_with("data/staging.db"));
+    host.etcdctl(&["put", "second key", "1"]);
+    run_ok(&mut host.restore_command_with("data/staging.db"));
+
+    let table = run_ok(&mut host.shell("mainstay-operator old-data list data"));
+    let rows = table.lines().filter(|line| line.contains("replaced-"));
+    let rows: Vec<Vec<&str>> = rows.map(|row| row.split('│').map(str::trim).collect()).collect();
+    assert_eq!([rows[0][4], rows[1][3], rows[1][4]], ["2", "3", "1"], "{table}");
+    assert!(rows[0][2].ends_with("(last write)") && rows[0][5].ends_with('B'), "{table}");
+
+    let delete = |arguments: &str| {
+        run(&mut host.shell(&format!("mainstay-operator old-data delete {arguments}"))).status
+    };
+    for arguments in [rows[0][1], "--yes data/member", "--yes data", "--yes data/replaced-1"] {
+        assert_eq!(delete(arguments).code(), Some(1), "{arguments}");
+    }
+    assert!(delete(&format!("--dry-run {}", rows[1][1])).success());
+    assert!(delete(&format!("--yes {}", rows[0][1])).success());
+    assert_eq!(list_old_data(&host.root), [rows[1][1]]);
+    assert!(host.root.join("data/staging.db").exists());
+}
+
+#[test]
+fn restore_without_terminal_needs_yes_and_dry_run_changes_nothing() {
+    let directory = TestDirectory::new("systemd-consent");
+    let host = SystemdHost::with_backup(directory.path());
+    let pid = host.pid();
+
+    for command_line in ["systemd-restore backup.db <<<n", "systemd-restore backup.db <<<y"] {
+        assert_rejected(
+            &mut host.shell(&format!("mainstay-operator {command_line}")),
+            "pass --yes",
+        );
+    }
+    let stdout = run_ok(&mut host.shell("mainstay-operator systemd-restore backup.db --dry-run"));
+    assert!(stdout.contains("Revision") && stdout.contains("dry run"), "{stdout}");
+    assert_eq!((host.pid(), host.read_value()), (pid, "later".to_owned()));
+    assert_eq!(fs::read_dir(host.root.join("data")).unwrap().count(), 1);
+}
+
+#[test]
+fn snapshot_of_other_cluster_is_refused_although_member_has_same_name() {
+    let directory = TestDirectory::new("systemd-foreign");
+    let host = SystemdHost::with_backup(directory.path());
+    let other_host = SystemdHost::new(directory.path(), "staging");
+    other_host.etcdctl(&["snapshot", "save", "../host/backup.db"]);
+    assert_rejected(&mut host.restore_command(), "pass --accept other-cluster");
+
+    let stdout = run_ok(host.restore_command().args(["--accept", "other-cluster"]));
+    run_ok(&mut host.shell(&take_recommended_command(&stdout)));
+    assert_eq!(host.read_value(), "later");
+}
+
+#[test]
+fn facts_come_from_name_and_kubernetes_objects_but_not_from_file_time() {
+    let directory = TestDirectory::new("systemd-facts");
+    let host = SystemdHost::with_backup(directory.path());
+    let assert_time = |file: &str, expected_time: &str| {
+        let stdout = run_ok(host.restore_command_with(file).arg("--dry-run"));
+        let row = stdout.lines().find_map(|line| line.trim().strip_prefix("Time")).unwrap();
+        assert!(row.trim().starts_with(expected_time), "{stdout}");
+    };
+    let put_namespace = |uid: &str| {
+        let object = format!(r#"{{"kind": "Namespace", "metadata": {{"uid": "{uid}"}}}}"#);
+        host.etcdctl(&["put", "/registry/namespaces/kube-system", &object]);
+    };
+
+    assert_time("backup.db", "unknown");
+    host.etcdctl(&["snapshot", "save", "etcd-2026-12-05_0300.db"]);
+    assert_time("etcd-2026-12-05_0300.db", "2026-12-05 03:00 (name)");
+
+    put_namespace("first");
+    let lease = r#"{"kind": "Lease", "spec": {"renewTime": "2026-11-01T10:00:00.000000Z"}}"#;
+    host.etcdctl(&["put", "/registry/leases/kube-system/kube-scheduler", lease]);
+    host.etcdctl(&["snapshot", "save", "copied-2026-12-06.db"]);
+    assert_time("copied-2026-12-06.db", "2026-11-01 10:00:00 UTC (last lease)");
+
+    put_namespace("second");
+    assert_rejected(&mut host.restore_command_with("copied-2026-12-06.db"), "another Kubernetes");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn restore_by_root_does_not_follow_data_dir_that_member_has_replaced_with_link() {
+    let directory = TestDirectory::new("systemd-link");
+    let host = SystemdHost::with_backup(directory.path());
+    host.systemctl("stop");
+    let victim_dir = directory.path().join("victim");
+    fs::create_dir(&victim_dir).unwrap();
+    let data_dir = host.root.join("data");
+    fs::rename(&data_dir, host.root.join("moved")).unwrap();
+    symlink(&victim_dir, &data_dir).unwrap();
+    std::os::unix::fs::lchown(&data_dir, Some(4242), None).unwrap();
+
+    assert_rejected(&mut host.restore_command(), "a link of user 4242");
+    assert_eq!(fs::read_dir(&victim_dir).unwrap().count(), 0);
+
+    // A link to the user's own directory is how administrators move data to another disk.
+    chown(&victim_dir, Some(4242), None).unwrap();
+    run_ok(&mut host.restore_command());
+    assert_eq!(host.read_value(), "saved");
 }
 
 #[test]
@@ -325,7 +501,7 @@ fn restore_shows_facts_and_applies_alarm_policy() {
     host.etcdctl(&["put", "key", "writable"]);
 
     save_during_alarm("CORRUPT");
-    assert_rejected(host.restore_command().arg("--yes"), "pass --accept corrupt-alarm");
+    assert_rejected(host.restore_command().arg("--dry-run"), "pass --accept corrupt-alarm");
     let stdout = run_ok(host.restore_command().args(["--accept", "corrupt-alarm"]));
     let key_row = stdout.lines().find(|line| line.contains("Keys")).unwrap();
     assert_eq!(Vec::from_iter(key_row.split_whitespace()), ["Keys", "1", "2"], "{stdout}");
@@ -336,7 +512,7 @@ fn restore_shows_facts_and_applies_alarm_policy() {
 fn restore_of_bare_database_needs_request() {
     let directory = TestDirectory::new("systemd-bare");
     let host = SystemdHost::with_backup(directory.path());
-    run_ok(host.command("systemctl").args(["stop", "etcd"]));
+    host.systemctl("stop");
     fs::copy(host.root.join("data/member/snap/db"), host.root.join("backup.db")).unwrap();
 
     assert_rejected(&mut host.restore_command(), "pass --accept no-checksum");

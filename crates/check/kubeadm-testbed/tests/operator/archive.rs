@@ -291,7 +291,7 @@ pub(crate) fn restore_to_time(
     wait_until_archived(fixture, &restore_time);
     let hosts = &fixture.testbed.hosts;
     print_progress(
-        &hosts[0].run(&format!("cluster-restore.sh --archive --to-time {restore_time}")),
+        &hosts[0].run(&format!("cluster-restore.sh --yes --archive --to-time {restore_time}")),
     );
 
     assert_eq!(fixture.etcdctl("member list").matches(" false").count(), hosts.len());

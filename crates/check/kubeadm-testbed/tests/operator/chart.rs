@@ -345,11 +345,16 @@ pub(crate) fn restore_archive(host: &HelmHost) {
     host.wait_for_cluster_size(3);
 }
 
+/// Saves a release's data as the guide's way back does, and restores it into another release.
 pub(crate) fn restore_snapshot(host: &HelmHost) {
-    host.retry_until(
-        &format!("client --endpoints etcd-0.{HEADLESS_SERVICE_DOMAIN}:2379 snapshot save saved.db"),
-        |_| true,
-    );
+    let guide = include_str!("../../../../../deploy/chart/README.md");
+    let (_, section) = guide.split_once("# Go back after a restore").expect("the heading exists");
+    let block = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh\n"));
+    for command in block.expect("the section has commands").lines() {
+        host.retry_until(command, |_| true);
+    }
+    let old_data = host.shell("kubectl exec etcd-0 -- mainstay-operator old-data list");
+    assert!(old_data.contains("no old data"), "{old_data}");
     host.uninstall();
     host.shell(
         "helm install etcd chart --set restore.snapshot=/var/lib/etcd/snapshot.db \
@@ -357,7 +362,7 @@ pub(crate) fn restore_snapshot(host: &HelmHost) {
          --set auth.client.secureTransport=true,auth.client.enableAuthentication=true \
          --set 'extraFlags={--bcrypt-cost=4}'",
     );
-    host.retry_until("kubectl cp saved.db etcd-0:/var/lib/etcd/snapshot.db", |_| true);
+    host.retry_until("kubectl cp backup.db etcd-0:/var/lib/etcd/snapshot.db", |_| true);
     host.shell("for f in ca.crt tls.crt tls.key; do kubectl exec etcd-0 -- cat /etc/etcd/client/$f >$f; done");
 
     *host.client_flags.lock().expect("the lock is not poisoned") =

@@ -5,7 +5,7 @@ use std::fs;
 use mainstay_kubeadm_testbed::{decode_base64, eventually};
 
 use crate::fixture::{ExpectedCondition, OperatorFixture, print_progress};
-use crate::single_host::guide_command;
+use crate::single_host::{guide_command, restore_as_in_guide, start_sleeping_pod, take_way_back};
 
 /// Type of the status condition for encryption, named as in OpenShift.
 const ENCRYPTED_CONDITION: &str = "Encrypted";
@@ -266,21 +266,29 @@ pub(crate) fn delete_keyring_object(fixture: &mut OperatorFixture) {
     assert!(read_configs() == original_configs);
 }
 
-/// Restores `/root/etcd.db`, which predates the operator, while Secrets are encrypted. Then undoes
-/// that. The status must describe the data both times.
-pub(crate) fn restore_unencrypted_snapshot_and_undo(fixture: &mut OperatorFixture) {
+/// Restores `/root/etcd.db`, which predates the operator, while Secrets are encrypted. Then goes
+/// back. The status must describe the data both times, and the kubelet must keep seeing changes.
+pub(crate) fn restore_unencrypted_snapshot_and_go_back(fixture: &mut OperatorFixture) {
     fixture.stop_workload();
     set_encryption_type(fixture, "aescbc");
     fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, ENCRYPTION_COMPLETED);
     fixture.create_secret("encrypted");
 
     let host = &fixture.testbed.hosts[0];
-    print_progress(&host.run(&guide_command("Restore")));
+    let output = restore_as_in_guide(host);
+    print_progress(&output);
+    start_sleeping_pod(fixture, 100_001);
     fixture.create_secret("plain");
     assert!(!fixture.has_secret(0, "encrypted"));
     assert!(!fixture.etcdctl("get /registry/secrets/default/plain").contains("k8s:enc"));
 
-    print_progress(&host.run(&guide_command("Undo the restore")));
+    let way_back = take_way_back(&output);
+    let old_data = host.run(&guide_command("Go back after a restore"));
+    print_progress(&old_data);
+    assert!(old_data.contains(way_back.trim_start_matches("cluster-restore.sh ")), "{old_data}");
+    print_progress(&host.run(&format!("{way_back} --yes")));
+    // The kubelet has not restarted since it saw the revisions of the restored cluster.
+    start_sleeping_pod(fixture, 100_002);
     assert!(fixture.has_secret(0, "encrypted") && !fixture.has_secret(0, "plain"));
     fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, ENCRYPTION_COMPLETED);
     fixture.start_workload();

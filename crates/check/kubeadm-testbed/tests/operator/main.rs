@@ -75,13 +75,16 @@ fn objects_of_kubernetes_decode_to_same_json_as_api_server_returns() {
 
 #[test]
 #[ignore = "needs one kubeadm host for several minutes; run .ci/test operator"]
-fn undo_of_restore_from_before_encryption_brings_keys_back() {
+fn going_back_after_restore_from_before_encryption_brings_keys_back() {
     let mut fixture =
         OperatorFixture::start_with(1, &InitialEtcd::Mainstay, OperatorMode::Undisturbed);
 
     fixture.testbed.hosts[0].run(&format!("{} /root/etcd.db", single_host::BACKUP_COMMAND));
     fixture.run_scenario("1 installation", rollout::install_operator);
-    fixture.run_scenario("35 restore and undo", encryption::restore_unencrypted_snapshot_and_undo);
+    fixture.run_scenario(
+        "35 restore and go back",
+        encryption::restore_unencrypted_snapshot_and_go_back,
+    );
     fixture.finish();
 }
 
@@ -97,6 +100,14 @@ fn three_hosts_survive_rollout_encryption_and_restore() {
     fixture.run_scenario("9 restore, until the API servers are back", |fixture| {
         recovery::run_restore_runbook(fixture, 2)
     });
+    fixture.finish();
+}
+
+#[test]
+#[ignore = "needs three kubeadm hosts for many minutes; run .ci/test operator"]
+fn three_nodes_without_operator_go_back_after_restore() {
+    let mut fixture = OperatorFixture::start(OperatorMode::Undisturbed);
+    fixture.run_scenario("36 restore and go back by hand", recovery::restore_and_go_back_by_hand);
     fixture.finish();
 }
 

@@ -5,6 +5,7 @@ use std::fs;
 use mainstay_kubeadm_testbed::{KubeadmHost, eventually};
 
 use crate::fixture::{BACKUP_COMMAND, KINDS, OperatorFixture, print_progress};
+use crate::single_host::{self, list_guide_commands, start_sleeping_pod, take_way_back};
 
 /// Directory of the backup on the recovery host, as in the runbook.
 const BACKUP_DIR: &str = "/home/core/backup";
@@ -146,6 +147,62 @@ pub(crate) fn run_restore_runbook(fixture: &mut OperatorFixture, component_count
         assert!((0..3).all(|reader| fixture.has_secret(reader, &name)));
     }
     fixture.start_workload();
+}
+
+/// Follows "With several nodes" in the kubeadm guide: with a snapshot, and then with the old data.
+pub(crate) fn restore_and_go_back_by_hand(fixture: &mut OperatorFixture) {
+    fixture.stop_workload();
+    fixture.testbed.hosts[0].run(&format!("{} /root/etcd.db", single_host::BACKUP_COMMAND));
+    fixture.create_secret("original");
+    assert!(fixture.has_secret(0, "original"));
+
+    let way_back = take_way_back(&restore_several_nodes(fixture, "/root/etcd.db"));
+    assert!((0..3).all(|host_index| !fixture.has_secret(host_index, "original")));
+    start_sleeping_pod(fixture, 100_001);
+
+    restore_several_nodes(fixture, way_back.trim_start_matches("cluster-restore.sh "));
+    assert!((0..3).all(|host_index| fixture.has_secret(host_index, "original")));
+    // No kubelet has restarted since it saw the revisions of the restored cluster.
+    start_sleeping_pod(fixture, 100_002);
+    fixture.start_workload();
+}
+
+/// Returns the output of the restore itself.
+fn restore_several_nodes(fixture: &OperatorFixture, backup: &str) -> String {
+    let commands = list_guide_commands("With several nodes");
+    let [dry_run, stop, restore, add_member, start, list_members] = commands[..] else {
+        panic!("the guide has other steps: {commands:#?}");
+    };
+    let [first_host, other_hosts @ ..] = &fixture.testbed.hosts[..] else { unreachable!() };
+    print_progress(&first_host.run(&dry_run.replace("/root/etcd.db", backup)));
+    for host in other_hosts {
+        host.run(stop);
+    }
+    for host in other_hosts {
+        eventually("etcd to exit", || host.pids("etcd"), String::is_empty);
+    }
+    let output = first_host.run(&format!("{} --yes", restore.replace("/root/etcd.db", backup)));
+    print_progress(&output);
+
+    for host in other_hosts {
+        let add_member = add_member.replace("node-2", host.name());
+        let add_member = add_member.replace("192.0.2.11", host.address());
+        first_host.run("rm -f /root/added");
+        std::thread::scope(|scope| {
+            scope.spawn(|| first_host.run(&format!("{add_member} >/root/added")));
+            let read_members = || {
+                let printed = first_host.read("/root/added");
+                let mut lines = printed.lines();
+                lines.find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).map(str::to_owned)
+            };
+            let members = eventually("the new list of members", read_members, Option::is_some);
+            let (_, other_lines) = start.split_once('\n').expect("the first line sets the members");
+            host.run(&format!("members={}\n{other_lines}", members.unwrap_or_default()));
+        });
+    }
+    print_progress(&first_host.run(list_members));
+    assert_eq!(voter_ids(fixture).len(), 3);
+    output
 }
 
 pub(crate) fn replace_host(fixture: &mut OperatorFixture) {

@@ -1,6 +1,6 @@
 //! Scenarios from `docs/kubernetes/kubeadm.md`, on a single-host cluster.
 
-use mainstay_kubeadm_testbed::eventually;
+use mainstay_kubeadm_testbed::{KubeadmHost, eventually};
 
 use crate::fixture::{NOT_DEGRADED, OperatorFixture, print_progress};
 
@@ -12,12 +12,30 @@ pub(crate) const BACKUP_COMMAND: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND
 const UPGRADE_COMMAND: &str = "kubeadm upgrade apply v1.34.3 --yes \
     --ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration";
 
+/// Returns the shell commands under a heading of the guide, block by block.
+pub(crate) fn list_guide_commands(heading: &str) -> Vec<&'static str> {
+    let guide = include_str!("../../../../../docs/kubernetes/kubeadm.md");
+    let (_, rest) = guide.split_once(&format!("# {heading}\n")).expect("the heading exists");
+    let section = rest.split("\n##").next().unwrap_or(rest);
+    let blocks = section.split("```sh\n").skip(1);
+    blocks.map(|block| block.split_once("```").expect("the block ends").0.trim()).collect()
+}
+
 /// Returns the first shell command under a heading of the guide.
 pub(crate) fn guide_command(heading: &str) -> String {
-    let guide = include_str!("../../../../../docs/kubernetes/kubeadm.md");
-    let (_, section) = guide.split_once(&format!("# {heading}\n")).expect("the heading exists");
-    let (_, block) = section.split_once("```sh\n").expect("the section has a command");
-    block.split_once("```").expect("the block ends").0.to_owned()
+    list_guide_commands(heading)[0].to_owned()
+}
+
+/// Runs the guide's restore command, and returns its output.
+pub(crate) fn restore_as_in_guide(host: &KubeadmHost) -> String {
+    host.run(&format!("{} --yes", guide_command("Restore")))
+}
+
+/// Returns the command that goes back, which is the last line of a restore's output.
+pub(crate) fn take_way_back(restore_output: &str) -> String {
+    let command = restore_output.lines().last().unwrap_or_default().trim();
+    assert!(command.starts_with("cluster-restore.sh /var/lib/etcd/replaced-"), "{restore_output}");
+    command.to_owned()
 }
 
 /// Sets the etcd image in kubeadm's configuration.
@@ -52,11 +70,13 @@ pub(crate) fn run_kubeadm_upgrade(fixture: &OperatorFixture, flags: &str) {
 }
 
 /// Starts a pod that sleeps, and waits for its process. `seconds` also identifies the process.
-fn start_sleeping_pod(fixture: &OperatorFixture, seconds: u32) {
+pub(crate) fn start_sleeping_pod(fixture: &OperatorFixture, seconds: u32) {
     fixture.testbed.run_as_admin(&format!(
         "kubectl run pod-{seconds} --image=localhost/realkube/pause:3.10.1 --command -- sleep {seconds}"
     ));
-    let find_pids = || fixture.testbed.hosts[0].pids(&format!("sleep {seconds}"));
+    let hosts = &fixture.testbed.hosts;
+    let find_pids =
+        || String::from_iter(hosts.iter().map(|host| host.pids(&format!("sleep {seconds}"))));
     eventually("the process of a new pod", find_pids, |pids| !pids.is_empty());
 }
 
@@ -100,7 +120,9 @@ pub(crate) fn restore_and_upgrade(fixture: &mut OperatorFixture) {
     start_sleeping_pod(fixture, 100_001);
 
     let host = &fixture.testbed.hosts[0];
-    print_progress(&host.run(&guide_command("Restore")));
+    let output = restore_as_in_guide(host);
+    print_progress(&output);
+    assert!(output.contains("(last lease)") && output.contains("Kubernetes"), "{output}");
     assert!(fixture.has_secret(0, "before") && !fixture.has_secret(0, "after"));
     start_sleeping_pod(fixture, 100_002);
     eventually(
@@ -155,7 +177,9 @@ pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
     fixture.wait_for_message("etcd", condition, &format!("node-1 has its data in {other_dir}"));
 
     fixture.create_secret("elsewhere");
-    host.run(&format!("{BACKUP_COMMAND} /root/third.db && cluster-restore.sh /root/third.db"));
+    host.run(&format!(
+        "{BACKUP_COMMAND} /root/third.db && cluster-restore.sh --yes /root/third.db"
+    ));
     fixture.wait_for_condition("etcd", condition, NOT_DEGRADED);
     assert!(fixture.has_secret(0, "elsewhere") && !host.path(other_dir).join("member").exists());
     fixture.start_workload();

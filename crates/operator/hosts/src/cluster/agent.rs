@@ -18,7 +18,7 @@ use std::thread::{self, JoinHandle};
 use anyhow::Result;
 use mainstay_restore::process::block_on;
 use mainstay_restore::terminal::print_line;
-use mainstay_restore::{DataFacts, MemberSettings, is_responding};
+use mainstay_restore::{DataFacts, MemberSettings, OldData, is_responding};
 use rustix::process::{Signal, kill_current_process_group, setpgid};
 use serde_json::{Value, to_value};
 
@@ -133,8 +133,17 @@ async fn handle(request: AgentRequest, payload: &mut impl Read, lock: &File) -> 
             let endpoint = address.client_url();
             to_value(DataFacts::read_current(&root_client(), &endpoint, &data_dir()).await)?
         }
-        AgentRequest::ReadOldFacts(cluster_id) => {
-            to_value(DataFacts::read_dir(&data_dir().find_member(cluster_id)?)?)?
+        AgentRequest::ObserveRestore(record) => to_value(record.observe(&data_dir())?)?,
+        AgentRequest::ReadOldFacts(address, record) => match record.find_old_member(&data_dir()) {
+            Some(dir) => to_value(
+                DataFacts::read_current(&root_client(), &address.client_url(), &dir).await,
+            )?,
+            None => Value::Null,
+        },
+        AgentRequest::ReadOldData(name) => to_value(OldData::read(&data_dir(), &name))?,
+        AgentRequest::ReadRevision(address) => {
+            let status = root_client().status(&address.client_url()).await?;
+            status.header.unwrap_or_default().revision.into()
         }
         AgentRequest::CheckMember(address) => to_value(inspect::check_member(&address).await?)?,
         AgentRequest::DownloadSnapshot { address, needs_quorum } => {

@@ -18,7 +18,7 @@ pub(super) const DIGEST_LEN: usize = 16;
 pub(super) struct BinariesArgs {
     /// Unpacked release tarball for the hosts' architecture (default: this program's directory).
     #[arg(long, value_name = "DIR")]
-    binaries: Option<PathBuf>,
+    pub(super) binaries: Option<PathBuf>,
 }
 
 pub(super) struct Binaries {
@@ -52,7 +52,7 @@ pub(super) fn digest_text(text: &str) -> String {
     abbreviate(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
-pub(super) fn digest_file(path: &Path) -> io::Result<String> {
+fn digest_file(path: &Path) -> io::Result<String> {
     let mut reader = BufReader::with_capacity(1 << 20, File::open(path)?);
     let mut context = digest::Context::new(&digest::SHA256);
     while !reader.fill_buf()?.is_empty() {

@@ -7,7 +7,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_operator_plan::cluster::{ClusterSurvey, SurveyedHost};
 use mainstay_restore::process::POLL_INTERVAL;
 use mainstay_restore::terminal::print_line;
-use mainstay_restore::{DataFacts, SetAsideMember};
+use mainstay_restore::{
+    DataFacts, RestoreObservation, RestoreProgress, RestoreRecord, new_old_data_name,
+};
 
 use super::authority::{CERT_FILE, is_trusted};
 use super::binaries::{Binaries, digest_text};
@@ -44,6 +46,8 @@ pub(super) struct ConnectedHost {
     pub(super) agent: AgentSession,
     /// The host's state at the last survey.
     pub(super) report: HostReport,
+    /// Whether an unfinished restore had moved data here when it was last observed.
+    has_moved_data: bool,
 }
 
 impl Fleet<'_> {
@@ -104,8 +108,12 @@ impl Fleet<'_> {
             std::thread::sleep(POLL_INTERVAL);
         }
 
-        let mut host =
-            ConnectedHost { address: address.clone(), agent, report: HostReport::default() };
+        let mut host = ConnectedHost {
+            address: address.clone(),
+            agent,
+            report: HostReport::default(),
+            has_moved_data: false,
+        };
         host.refresh(self.binaries, false)?;
 
         let skew_secs = (host.report.unix_secs - jiff::Timestamp::now().as_second()).abs();
@@ -221,32 +229,93 @@ impl Fleet<'_> {
         self.absent_hosts.insert(address.clone(), format!("{error:#}"));
     }
 
-    /// Returns the cluster ID of each member that is in place and readable.
-    pub(super) fn current_cluster_ids(&self) -> Vec<u64> {
-        let members = self.hosts.iter().filter_map(|host| host.report.member.as_ref());
-        members.map(|member| member.cluster_id).filter(|id| *id != 0).collect()
+    /// Surveys the hosts, and returns how far the unfinished restore in `record` has got on them.
+    pub(super) fn observe_restore(
+        &mut self,
+        record: Option<&RestoreRecord>,
+    ) -> Result<RestoreObservation> {
+        self.survey(false)?;
+        let Some(record) = record else { return Ok(RestoreObservation::default()) };
+        let mut parts: Vec<RestoreObservation> = Vec::new();
+        for host in &mut self.hosts {
+            let part = host.agent.call(&AgentRequest::ObserveRestore(record.clone()));
+            parts.push(part.map_err(|error| name_host(&host.address, error))?);
+        }
+
+        let observed = RestoreObservation::combine(parts.iter().copied());
+        for (host, part) in self.hosts.iter_mut().zip(parts) {
+            // Once another cluster has served, the old data stays where it is.
+            host.has_moved_data = observed.progress == RestoreProgress::Switching
+                && part.progress == RestoreProgress::Switching;
+        }
+        Ok(observed)
     }
 
-    /// Returns the data that the hosts of the cluster file have set aside.
-    pub(super) fn list_set_aside(&self) -> Vec<SetAsideMember> {
-        let hosts = self.hosts[..self.desired.hosts.len()].iter();
-        hosts.flat_map(|host| host.report.set_aside.iter().cloned()).collect()
+    /// Returns whether a host of the cluster file has old data with this name.
+    pub(super) fn has_old_data(&self, name: &str) -> bool {
+        let mut hosts = self.hosts[..self.desired.hosts.len()].iter();
+        hosts.any(|host| host.report.old_data.contains_key(name))
+    }
+
+    /// Returns whether a host of the cluster file has any old data.
+    pub(super) fn has_any_old_data(&self) -> bool {
+        self.hosts[..self.desired.hosts.len()].iter().any(|host| !host.report.old_data.is_empty())
+    }
+
+    /// Returns the name under which a reset sets the data aside. If an earlier one was interrupted,
+    /// that is the name which it has begun to use, so that going back considers all copies.
+    pub(super) fn choose_name_for_reset(&self) -> String {
+        let current_id = self.compare().cluster_id();
+        let reports = || self.hosts.iter().map(|host| &host.report);
+        let uninstalled =
+            reports().filter(|report| report.unit.is_none() && report.member.is_none());
+        let newest = uninstalled.filter_map(|report| report.old_data.last_key_value()).max();
+        let is_unfinished = |(name, cluster_id): &(&String, &Option<u64>)| {
+            let has_conflict = |report: &HostReport| {
+                report.member.is_some() && report.old_data.contains_key(*name)
+            };
+            (current_id.is_none() || current_id == **cluster_id) && !reports().any(has_conflict)
+        };
+        newest.filter(is_unfinished).map_or_else(new_old_data_name, |(name, _)| name.clone())
     }
 
     /// Returns the facts of a serving member, or else of the one with the highest revision.
     pub(super) fn read_current_facts(&mut self) -> Result<Option<DataFacts>> {
         let witness = self.compare().witness().map(|host| host.name.clone());
-        let mut all_facts = Vec::new();
-        for host in &mut self.hosts[..] {
+        self.read_latest_facts(|host| {
             let is_selected = witness.as_ref().is_none_or(|name| name == host.address.as_str());
-            if is_selected && host.report.member.is_some() {
-                let request = AgentRequest::ReadFacts(host.address.clone());
-                let facts: Option<DataFacts> =
-                    host.agent.call(&request).map_err(|error| name_host(&host.address, error))?;
-                all_facts.extend(facts);
-            }
+            let is_wanted = is_selected && host.report.member.is_some();
+            is_wanted.then(|| AgentRequest::ReadFacts(host.address.clone()))
+        })
+    }
+
+    /// Returns the facts of the cluster from before an unfinished restore, wherever its data is now.
+    pub(super) fn read_old_facts(
+        &mut self,
+        record: Option<&RestoreRecord>,
+    ) -> Result<Option<DataFacts>> {
+        self.read_latest_facts(|host| {
+            Some(AgentRequest::ReadOldFacts(host.address.clone(), record?.clone()))
+        })
+    }
+
+    fn read_latest_facts(
+        &mut self,
+        build_request: impl Fn(&ConnectedHost) -> Option<AgentRequest>,
+    ) -> Result<Option<DataFacts>> {
+        let mut all_facts = Vec::new();
+        for host in &mut self.hosts {
+            let Some(request) = build_request(host) else { continue };
+            let facts: Option<DataFacts> =
+                host.agent.call(&request).map_err(|error| name_host(&host.address, error))?;
+            all_facts.extend(facts);
         }
         Ok(all_facts.into_iter().max_by_key(|facts| facts.revision))
+    }
+
+    /// Returns whether a host has the desired binaries and certificates.
+    pub(super) fn is_installed(&self, name: &str) -> bool {
+        self.compare().host(name).is_some_and(|host| host.is_installed)
     }
 
     pub(super) fn host(&mut self, name: &str) -> Result<&mut ConnectedHost> {
@@ -303,7 +372,7 @@ impl Fleet<'_> {
             needs_restart: !self.list_changes(host).is_empty(),
             has_files: !report.files.is_empty(),
             member: report.member.clone(),
-            set_aside_clusters: report.set_aside.iter().map(|member| member.cluster_id).collect(),
+            has_moved_data: host.has_moved_data,
         }
     }
 

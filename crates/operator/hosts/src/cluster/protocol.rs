@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_operator_plan::cluster::HostMember;
-use mainstay_restore::{DataFacts, Risk, SetAsideMember};
+use mainstay_restore::{DataFacts, RestoreRecord, Risk};
 use serde::{Deserialize, Serialize};
 
 use super::settings::{SETTINGS_FILE, Variables};
@@ -41,8 +41,14 @@ pub(super) enum AgentRequest {
     ProbeMember(HostAddress),
     /// Returns the [`DataFacts`] of this host's member, if they are readable.
     ReadFacts(HostAddress),
-    /// Returns the [`DataFacts`] of this host's latest member of the cluster with this ID.
-    ReadOldFacts(u64),
+    /// Returns the `RestoreObservation` of this host.
+    ObserveRestore(RestoreRecord),
+    /// Returns the [`DataFacts`] of this host's member from before that restore, if it has one.
+    ReadOldFacts(HostAddress, RestoreRecord),
+    /// Returns the `OldData` with this name.
+    ReadOldData(String),
+    /// Returns the revision of this host's member, which need not have a quorum.
+    ReadRevision(HostAddress),
     /// Returns the [`ServingMember`] of this host.
     CheckMember(HostAddress),
     /// Sends a snapshot in [`AgentResponse::Chunk`]s.
@@ -64,6 +70,8 @@ pub(super) enum HostChange {
     },
     /// Deletes what earlier runs have staged, and checks that the data directory accepts writes.
     PrepareDisk,
+    /// Deletes what has been staged.
+    ClearStaging,
     /// Stores the `len` bytes that follow the request as the backup to restore.
     UploadBackup {
         len: u64,
@@ -77,11 +85,11 @@ pub(super) enum HostChange {
     /// Stops the unit, and replaces its member with the staged one of this cluster.
     InstallStaged {
         cluster_id: u64,
+        old_data_name: String,
     },
-    /// Stops the unit, and replaces its member with the one of this cluster that was set aside.
-    PutBack {
-        cluster_id: u64,
-    },
+    /// Stops the unit, and reverses what that restore has done to the data.
+    PutBack(RestoreRecord),
+    DeleteOldData(String),
     /// Writes and enables the unit, without restarting it.
     WriteUnit {
         unit: String,
@@ -93,8 +101,12 @@ pub(super) enum HostChange {
     },
     Restart,
     Stop,
-    SetAside,
-    Uninstall,
+    SetAside {
+        old_data_name: String,
+    },
+    Uninstall {
+        old_data_name: String,
+    },
     /// Asks the supervisor to join the cluster, unless the host has a member.
     RequestJoin,
     RemoveMember {
@@ -132,7 +144,8 @@ impl AgentRequest {
         matches!(
             self,
             AgentRequest::ReadFacts(_)
-                | AgentRequest::ReadOldFacts(_)
+                | AgentRequest::ReadOldFacts(..)
+                | AgentRequest::ReadOldData(_)
                 | AgentRequest::Change(
                     HostChange::UploadBackup { .. } | HostChange::RunAsMember { .. }
                 )
@@ -157,7 +170,8 @@ pub(super) struct HostReport {
     pub(super) has_other_binaries: bool,
     pub(super) supervisor: Option<SupervisorProcess>,
     pub(super) member: Option<HostMember>,
-    pub(super) set_aside: Vec<SetAsideMember>,
+    /// The names of the old data, each with its cluster ID if that is readable.
+    pub(super) old_data: BTreeMap<String, Option<u64>>,
     /// Describes another program that uses etcd's ports, or will after a reboot.
     pub(super) conflict: Option<String>,
     /// Says why the data directory is unusable, and what to do.

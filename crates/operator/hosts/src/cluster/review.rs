@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use mainstay_operator_plan::cluster::{ClusterStep, DataSource, HostAction};
 use mainstay_restore::terminal::print_line;
-use mainstay_restore::{DataFacts, Risk, format_facts};
+use mainstay_restore::{Risk, format_facts};
 
 use super::fleet::Fleet;
-use super::protocol::AgentRequest;
 use super::spec::CLUSTER_FILE;
 use super::steps::StepGroup;
 
@@ -41,23 +40,20 @@ pub(super) fn print_plan(fleet: &Fleet<'_>, plan: &[ClusterStep], groups: &[Step
         print_changed_settings(fleet);
     }
 
-    let loss = plan.iter().find_map(|step| match step.action {
-        HostAction::Stage(DataSource::Backup) => Some("All writes since the backup are lost."),
-        HostAction::Stage(DataSource::Survivor) => Some(
-            "Writes that only the lost members had are lost. If their disks are just not mounted, \
-             mount them instead.",
-        ),
-        HostAction::PutBack(_) => Some("All writes since the restore are set aside."),
-        _ => None,
-    });
-    if let Some(loss) = loss {
-        print_line(format_args!("Warning: {loss}"));
-        for address in fleet.absent_hosts.keys() {
-            print_line(format_args!(
-                "Warning: {address} must never start with its old data, or it may form a second \
-                 cluster."
-            ));
-        }
+    if plan.iter().any(|step| step.action == HostAction::Stage(DataSource::Survivor)) {
+        print_line(
+            "Warning: Writes that only the lost members had are lost. If their disks are just not \
+             mounted, mount them instead.",
+        );
+        warn_about_absent_hosts(fleet);
+    }
+}
+
+pub(super) fn warn_about_absent_hosts(fleet: &Fleet<'_>) {
+    for address in fleet.absent_hosts.keys() {
+        print_line(format_args!(
+            "Warning: {address} must never start with its old data, or it may form a second cluster."
+        ));
     }
 }
 
@@ -116,54 +112,7 @@ pub(super) fn check_members_stay(fleet: &Fleet<'_>, accepted: &[Risk]) -> Result
     Risk::RemoveAllMembers.require(accepted, explanation)
 }
 
-/// Prints the old data beside the current data, and checks that it will have a quorum.
-pub(super) fn review_undo(fleet: &mut Fleet<'_>, cluster_id: u64, accepted: &[Risk]) -> Result<()> {
-    let mut old_facts: Option<DataFacts> = None;
-    let mut member_ids = Vec::new();
-    for host in &mut fleet.hosts {
-        let is_desired = fleet.desired.hosts.contains_key(&host.address);
-        let in_place = host.report.member.as_ref().filter(|member| member.cluster_id == cluster_id);
-        let mut set_aside = host.report.set_aside.iter().filter(|_| is_desired);
-        let set_aside = set_aside.rfind(|member| member.cluster_id == cluster_id);
-        let Some(id) =
-            in_place.map(|member| member.id).or(set_aside.map(|member| member.member_id))
-        else {
-            continue;
-        };
-
-        member_ids.push(id);
-        // One damaged copy must not prevent the others from returning.
-        let facts: Option<DataFacts> =
-            host.agent.call(&AgentRequest::ReadOldFacts(cluster_id)).ok();
-        old_facts = old_facts.into_iter().chain(facts).max_by_key(|facts| facts.revision);
-    }
-
-    let old_facts = old_facts.context("no host can read the old data")?;
-    match fleet.read_current_facts()? {
-        // The restore has not got as far as starting its cluster.
-        Some(facts) if facts.cluster_id == Some(cluster_id) => {
-            print_line(format_facts(&[("Old data", Some(&old_facts))]));
-        }
-        facts => {
-            let columns = [("Old data", Some(&old_facts)), ("Current", facts.as_ref())];
-            print_line(format_facts(&columns));
-        }
-    }
-
-    let voters = old_facts.members.iter().filter(|member| !member.is_learner);
-    let voter_count = voters.clone().count();
-    let returning_count = voters.filter(|voter| member_ids.contains(&voter.id)).count();
-    if returning_count > voter_count / 2 {
-        return Ok(());
-    }
-    let explanation = format!(
-        "only {returning_count} of the old cluster's {voter_count} members would return, so it \
-         would need `cluster recover`. List its other hosts in {CLUSTER_FILE}"
-    );
-    Risk::NoQuorum.require(accepted, explanation)
-}
-
-/// Prints the current data, and checks that the file lists the whole cluster.
+/// Prints the current data. Checks that the file lists the whole cluster, and that it serves nobody.
 pub(super) fn review_reset(fleet: &mut Fleet<'_>, accepted: &[Risk]) -> Result<()> {
     let facts = fleet.read_current_facts()?;
     print_line(format_facts(&[("Current", facts.as_ref())]));
@@ -175,13 +124,22 @@ pub(super) fn review_reset(fleet: &mut Fleet<'_>, accepted: &[Risk]) -> Result<(
         .filter(|url| !is_listed(url))
         .map(|url| url.escape_debug().to_string())
         .collect();
-    if unlisted_urls.is_empty() {
+    if !unlisted_urls.is_empty() {
+        let explanation = format!(
+            "the cluster has members that {CLUSTER_FILE} does not list, and that would not be \
+             stopped: {}. Check that this is the cluster that you mean",
+            unlisted_urls.join(", ")
+        );
+        Risk::RunningMembers.require(accepted, explanation)?;
+    }
+
+    if fleet.compare().witness().is_none() {
         return Ok(());
     }
+    let hosts = Vec::from_iter(fleet.hosts.iter().map(|host| host.address.as_str())).join(", ");
     let explanation = format!(
-        "the cluster has members that {CLUSTER_FILE} does not list, and that would not be stopped: \
-         {}. Check that this is the cluster that you mean",
-        unlisted_urls.join(", ")
+        "the cluster on {hosts} is serving, and this would take it down. Check that --dir names \
+         the cluster that you mean"
     );
-    Risk::RunningMembers.require(accepted, explanation)
+    Risk::RemoveAllMembers.require(accepted, explanation)
 }

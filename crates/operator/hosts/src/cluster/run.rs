@@ -1,6 +1,7 @@
 //! The loop of the commands that change hosts: survey, plan, ask, execute, and survey again.
+//!
+//! A restore has its own control, which `restore.rs` connects to the steps here.
 
-use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -8,36 +9,27 @@ use mainstay_cli::args::parse_duration_flag;
 use mainstay_cli::progress::start_spinner;
 use mainstay_operator_plan::cluster::{
     ClusterRefusal, ClusterStep, ClusterSurvey, DataSource, HostAction, plan_apply, plan_recover,
-    plan_reset, plan_restore, plan_undo,
+    plan_reset,
 };
 use mainstay_restore::process::POLL_INTERVAL;
-use mainstay_restore::terminal::{ask, print_line};
-use mainstay_restore::{
-    Backup, ConsentArgs, RestoreRecord, SetAsideMember, describe_needless_undo,
-};
+use mainstay_restore::terminal::{print_line, quote};
+use mainstay_restore::{ConsentArgs, RestoreProgress, RestoreRecord, new_old_data_name};
 
 use super::binaries::{Binaries, BinariesArgs};
 use super::desired::{APPLIED_FILE, DesiredCluster};
 use super::fleet::Fleet;
 use super::output::OutputDir;
-use super::settings::DATA_DIR;
 use super::spec::{CLUSTER_FILE, ClusterSpec};
-use super::steps::{BackupSource, StepExecutor};
-use super::{DirectoryArgs, instructions, review, verify};
+use super::steps::{StepExecutor, StepGroup};
+use super::{DirectoryArgs, review, verify};
 use crate::host_address::HostAddress;
 
 /// How long running members get to elect a leader before they count as having no quorum.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The flags that say how to reach a cluster's hosts.
 #[derive(Clone, Debug, clap::Args)]
-pub struct RunArgs {
-    /// Check the hosts and show the plan, but change nothing.
-    #[arg(long)]
-    dry_run: bool,
-    /// Give this host a new member unless it has a working one. Its data is set aside. May be
-    /// repeated.
-    #[arg(long, value_name = "HOST")]
-    replace: Vec<HostAddress>,
+pub struct HostsArgs {
     /// How long to wait for a host or the cluster at each step.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration_flag)]
     timeout: Duration,
@@ -45,212 +37,256 @@ pub struct RunArgs {
     directory: DirectoryArgs,
     #[command(flatten)]
     binaries: BinariesArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct RunArgs {
+    /// Give this host a new member unless it has a working one. Its data is set aside. May be
+    /// repeated.
+    #[arg(long, value_name = "HOST")]
+    replace: Vec<HostAddress>,
+    #[command(flatten)]
+    hosts: HostsArgs,
     #[command(flatten)]
     pub(super) consent: ConsentArgs,
 }
 
-/// What the administrator has requested.
-#[derive(Clone, Copy)]
-pub(super) enum Goal<'a> {
+impl RunArgs {
+    /// Returns the flags of a command that replaces no host.
+    pub(super) fn new(hosts: &HostsArgs, consent: &ConsentArgs) -> RunArgs {
+        RunArgs { replace: Vec::new(), hosts: hosts.clone(), consent: consent.clone() }
+    }
+
+    /// Returns another `cluster` command for the same cluster, which the administrator can paste.
+    pub(super) fn format_command(&self, name: &str, argument: &str) -> String {
+        let mut command = self.hosts.directory.format_command(name);
+        if let Some(dir) = &self.hosts.binaries.binaries {
+            command += &format!(" --binaries {}", quote(dir));
+        }
+        format!("{command} {argument}").trim_end().to_owned()
+    }
+}
+
+/// What the administrator has requested, unless it is a restore.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Goal {
     Apply,
-    Restore(&'a BackupSource),
-    /// Return to the old data of this cluster, or else to that from before the last restore.
-    Undo(Option<u64>),
     Recover,
     Reset,
 }
 
-pub(super) fn run(args: &RunArgs, goal: Goal<'_>) -> Result<()> {
-    let mut output = OutputDir::new(&args.directory.dir)?;
-    let known_texts = DesiredCluster::read_earlier_texts(&output)?;
-    let desired = DesiredCluster::load(&mut output, args.directory.ca_key.as_deref())?;
-    for host in &args.replace {
-        ensure!(desired.hosts.contains_key(host), "--replace: {CLUSTER_FILE} does not list {host}");
-    }
-    let binaries = Binaries::find(&args.binaries)?;
-
-    let applied_text = output.read(APPLIED_FILE)?;
-    let mut fleet = Fleet {
-        desired: &desired,
-        binaries: &binaries,
-        timeout: args.timeout,
-        hosts: Vec::new(),
-        absent_hosts: [].into(),
-        replaceable_hosts: args.replace.iter().cloned().collect(),
-        was_created: applied_text.is_some(),
-    };
-    fleet.connect_desired_hosts()?;
-    // A reset must not touch any host that the file does not list.
-    if !matches!(goal, Goal::Reset) {
-        fleet
-            .connect_dropped_hosts(applied_text.and_then(|text| ClusterSpec::parse(&text).ok()))?;
-        review::print_notes(&fleet);
-    }
-
-    let record = RestoreRecord::load(output.root())?;
-    let executor = StepExecutor::new(fleet, &args.consent.accept);
-    ClusterRun { args, goal, known_texts, record, output, executor }.converge()
+/// The hosts that a command may touch.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum RunScope {
+    ListedHosts,
+    /// Also the hosts that the cluster knows, but that were deleted from its file.
+    WithDroppedHosts,
 }
 
-struct ClusterRun<'a> {
-    args: &'a RunArgs,
-    /// What remains to be done. Once the data is in place, that is [`Goal::Apply`].
-    goal: Goal<'a>,
+/// The line of the plan at which an error has occurred.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct FailedStep(String);
+
+pub(super) fn run(args: &RunArgs, goal: Goal) -> Result<()> {
+    let scope =
+        if goal == Goal::Reset { RunScope::ListedHosts } else { RunScope::WithDroppedHosts };
+    ClusterRun::connect(args, scope, |mut run| {
+        run.check_no_restore_is_halfway(goal)?;
+        let result = if goal == Goal::Reset { run.reset() } else { run.apply(goal) };
+        result.map_err(|error| match error.downcast_ref::<FailedStep>() {
+            Some(_) => anyhow!("{error:#}\nFix the cause, and run this command again to resume."),
+            None => error,
+        })
+    })
+}
+
+/// The locked hosts of a command, and the cluster's directory.
+pub(super) struct ClusterRun<'a> {
+    pub(super) args: &'a RunArgs,
+    pub(super) output: OutputDir,
+    pub(super) executor: StepExecutor<'a>,
     /// The earlier versions of the cluster file that this directory knows.
     known_texts: Vec<String>,
-    record: Option<RestoreRecord>,
-    output: OutputDir,
-    executor: StepExecutor<'a>,
+    /// Whether the command's only question has been answered.
+    is_confirmed: bool,
+    /// The number of lines in the current plan, and how many of them have been executed.
+    line_count: usize,
+    executed_line_count: usize,
 }
 
 impl ClusterRun<'_> {
-    fn converge(&mut self) -> Result<()> {
-        let is_resumed = self.resume_restore();
-        let requested_goal = self.goal;
-        let mut executed_plans = Vec::new();
-        let mut plan = self.plan()?;
-        if let (Goal::Undo(requested_id), Goal::Apply) = (requested_goal, self.goal) {
-            let set_aside = self.executor.fleet.list_set_aside();
-            print_line(describe_needless_undo(self.choose_undo_target(requested_id)?, &set_aside));
+    /// Locks the hosts, and runs `work` with them.
+    pub(super) fn connect(
+        args: &RunArgs,
+        scope: RunScope,
+        work: impl FnOnce(ClusterRun<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let mut output = OutputDir::new(&args.hosts.directory.dir)?;
+        let known_texts = DesiredCluster::read_earlier_texts(&output)?;
+        let desired = DesiredCluster::load(&mut output, args.hosts.directory.ca_key.as_deref())?;
+        for host in &args.replace {
+            let is_listed = desired.hosts.contains_key(host);
+            ensure!(is_listed, "--replace: {CLUSTER_FILE} does not list {host}");
         }
-        // The administrator may have forgotten the earlier run, and expect the data to be replaced.
-        let was_already_restored =
-            is_resumed && plan.iter().all(|step| step.action == HostAction::Configure);
-        while !plan.is_empty() {
-            let groups = self.executor.describe_plan(&plan);
-            ensure!(
-                !executed_plans.contains(&plan),
-                "this step had no lasting effect: {}. Check whether `systemctl cat \
-                 etcd-supervised` shows an override there",
-                groups[0].description
-            );
-            review::print_plan(&self.executor.fleet, &plan, &groups);
-            self.review(&plan, executed_plans.is_empty())?;
-            if self.args.dry_run {
-                return Ok(());
-            }
+        let binaries = Binaries::find(&args.hosts.binaries)?;
 
-            self.confirm("Continue?")?;
-            // The hosts may have changed while the question was open.
-            if self.args.consent.yes || self.plan()? == plan {
-                self.execute_or_withdraw(&plan)?;
-                executed_plans.push(plan);
-            }
-            plan = self.plan()?;
+        let applied_text = output.read(APPLIED_FILE)?;
+        let mut fleet = Fleet {
+            desired: &desired,
+            binaries: &binaries,
+            timeout: args.hosts.timeout,
+            hosts: Vec::new(),
+            absent_hosts: [].into(),
+            replaceable_hosts: args.replace.iter().cloned().collect(),
+            was_created: applied_text.is_some(),
+        };
+        fleet.connect_desired_hosts()?;
+        if scope == RunScope::WithDroppedHosts {
+            let applied_spec = applied_text.and_then(|text| ClusterSpec::parse(&text).ok());
+            fleet.connect_dropped_hosts(applied_spec)?;
+            review::print_notes(&fleet);
         }
 
-        if matches!(self.goal, Goal::Reset) {
-            return self.finish_reset();
-        }
-        if executed_plans.is_empty() {
-            print_line("The hosts already match the cluster file.");
-        }
-        let staged_id = self.executor.staged.as_ref().map(|staged| staged.cluster_id);
-        verify::check_members(&mut self.executor.fleet, staged_id)?;
-        if !self.args.dry_run {
-            self.record_applied_file()?;
-            self.finish_record()?;
-        }
-        verify::check_archive(&mut self.executor.fleet)?;
+        work(ClusterRun {
+            args,
+            output,
+            executor: StepExecutor::new(fleet, &args.consent),
+            known_texts,
+            is_confirmed: false,
+            line_count: 0,
+            executed_line_count: 0,
+        })
+    }
+
+    /// An interrupted restore looks like a lost majority, or like hosts that never had a cluster.
+    fn check_no_restore_is_halfway(&mut self, goal: Goal) -> Result<()> {
+        let Some(record) = RestoreRecord::load(self.output.root())? else { return Ok(()) };
+        let observed = self.executor.fleet.observe_restore(Some(&record))?;
         ensure!(
-            !was_already_restored,
-            "an earlier run had already restored this backup, and the cluster still has all writes \
-             since then. Only to discard them, run this command again"
+            observed.progress != RestoreProgress::Switching || !observed.has_old_data,
+            "a restore was interrupted. Run it again, or put the old cluster back with `{}`",
+            self.args.format_command("restore", "--abort")
+        );
+        ensure!(
+            observed.progress > RestoreProgress::Switching
+                || observed.has_old_data
+                || goal == Goal::Reset,
+            "a restore was interrupted. Run it again, or give it up with `{}`",
+            self.args.format_command("reset", "")
         );
         Ok(())
     }
 
-    /// Skips the restore if an interrupted run has already installed this backup, because clients may
-    /// have written to that cluster since. Returns whether so.
-    fn resume_restore(&mut self) -> bool {
-        let (Goal::Restore(source), Some(record)) = (self.goal, &self.record) else { return false };
-        let is_installed = record.backup_id == source.id && self.has_restored_member();
-        if is_installed {
-            print_line("Finishing an interrupted restore of this backup.");
-            self.goal = Goal::Apply;
-            self.executor.fleet.replaceable_hosts.clear();
+    fn apply(&mut self, goal: Goal) -> Result<()> {
+        let has_executed = self.converge(goal)?;
+        if self.args.consent.dry_run && has_executed {
+            return Ok(());
         }
-        is_installed
+        if !has_executed {
+            print_line("The hosts already match the cluster file.");
+        }
+
+        let staged_id = self.executor.staged.as_ref().map(|staged| staged.cluster_id);
+        verify::check_members(&mut self.executor.fleet, staged_id)?;
+        if !self.args.consent.dry_run {
+            self.record_applied_file()?;
+            // A cluster serves on all hosts, so no restore is left to resume or abort.
+            RestoreRecord::delete(self.output.root())?;
+        }
+        verify::check_archive(&mut self.executor.fleet)
     }
 
-    fn plan(&mut self) -> Result<Vec<ClusterStep>> {
-        let survey = self.survey_after_election()?;
-        let plan = match self.goal {
-            Goal::Restore(_) => Ok(plan_restore(&survey)),
-            Goal::Reset => Ok(plan_reset(&survey)),
-            Goal::Undo(requested_id) => {
-                let steps = plan_undo(&survey, self.choose_undo_target(requested_id)?)?;
-                if !steps.is_empty() {
-                    return Ok(steps);
-                }
-                self.goal = Goal::Apply;
-                self.finish_record()?;
-                plan_apply(&survey)
-            }
-            Goal::Apply => plan_apply(&survey),
-            Goal::Recover => plan_recover(&self.executor.fleet.survey(true)?),
-        };
+    /// Does whatever a restore has left to do, and checks that all hosts serve its cluster.
+    pub(super) fn finish_applying(&mut self, cluster_id: u64) -> Result<()> {
+        self.is_confirmed = true;
+        self.converge(Goal::Apply)?;
+        verify::check_members(&mut self.executor.fleet, Some(cluster_id))?;
+        self.record_applied_file()
+    }
 
-        // An interrupted restore looks like a lost majority, but has only set that data aside.
-        if matches!(self.goal, Goal::Apply | Goal::Recover)
-            && survey.witness().is_none()
-            && self.is_between_clusters()
-        {
-            bail!(
-                "a restore or its undo was interrupted. Run that command again, or return to the old \
-                 data with `mainstay-operator cluster restore --undo`"
-            );
+    fn reset(&mut self) -> Result<()> {
+        self.executor.fleet.survey(false)?;
+        let old_data_name = self.executor.fleet.choose_name_for_reset();
+        self.executor.old_data_name.clone_from(&old_data_name);
+        self.converge(Goal::Reset)?;
+        if self.args.consent.dry_run {
+            return Ok(());
         }
+
+        self.output.remove(APPLIED_FILE)?;
+        RestoreRecord::delete(self.output.root())?;
+        let apply_command = self.args.format_command("apply", "");
+        print_line(format_args!("\nThe cluster is down. `{apply_command}` creates an empty one."));
+        if self.executor.fleet.has_old_data(&old_data_name) {
+            print_line(format_args!(
+                "Its data stays until you delete it. To bring it back, run:\n  {}",
+                self.args.format_command("restore", &old_data_name)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Plans and executes until nothing is left to do. Returns whether there was anything. A dry run
+    /// stops after showing the first plan.
+    fn converge(&mut self, mut goal: Goal) -> Result<bool> {
+        let mut executed_plans = Vec::new();
+        loop {
+            let plan = self.plan(goal)?;
+            if plan.is_empty() {
+                return Ok(!executed_plans.is_empty());
+            }
+            ensure!(
+                !executed_plans.contains(&plan),
+                "this step had no lasting effect: {}. Check whether `systemctl cat \
+                 etcd-supervised` shows an override there",
+                self.executor.describe_plan(&plan)[0].description
+            );
+
+            self.print_plan(&plan);
+            self.review(goal, &plan, executed_plans.is_empty())?;
+            if self.args.consent.dry_run {
+                return Ok(true);
+            }
+            self.confirm(goal, &plan)?;
+            self.execute(goal, &plan)?;
+            if includes(&plan, HostAction::Activate) {
+                goal = Goal::Apply;
+            }
+            executed_plans.push(plan);
+        }
+    }
+
+    fn plan(&mut self, goal: Goal) -> Result<Vec<ClusterStep>> {
+        let plan = match goal {
+            Goal::Reset => Ok(plan_reset(&self.executor.fleet.survey(false)?)),
+            Goal::Apply => plan_apply(&self.survey_after_election()?),
+            Goal::Recover => {
+                self.survey_after_election()?;
+                plan_recover(&self.executor.fleet.survey(true)?)
+            }
+        };
         plan.map_err(|refusal| self.explain_refusal(&refusal))
     }
 
-    /// Returns whether a restore or an undo has started, but has not put its cluster in place.
-    fn is_between_clusters(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| !record.is_finished)
-            && !self.has_restored_member()
-    }
-
-    /// Returns whether an unfinished restore has put its first member in place.
-    fn has_restored_member(&self) -> bool {
-        let cluster_ids = self.executor.fleet.current_cluster_ids();
-        self.record.as_ref().is_some_and(|record| {
-            let is_restoring = !record.is_finished && !record.backup_id.is_empty();
-            is_restoring && record.new_cluster_id.is_some_and(|id| cluster_ids.contains(&id))
-        })
-    }
-
     fn explain_refusal(&self, refusal: &ClusterRefusal) -> anyhow::Error {
-        let set_aside = self.executor.fleet.list_set_aside();
-        if *refusal != ClusterRefusal::NoData || set_aside.is_empty() {
+        if *refusal != ClusterRefusal::NoData || !self.executor.fleet.has_any_old_data() {
             return anyhow!("{refusal}");
         }
         anyhow!(
             "{refusal}. The hosts also have data that was set aside, and that may be newer than your \
-             backup. With that command,{}",
-            SetAsideMember::describe_all(&set_aside)
+             backup; see `{}`",
+            self.args.format_command("old-data list", "")
         )
     }
 
-    fn choose_undo_target(&self, requested_id: Option<u64>) -> Result<u64> {
-        let fleet = &self.executor.fleet;
-        RestoreRecord::choose_undo_target(
-            self.record.as_ref(),
-            requested_id,
-            &fleet.current_cluster_ids(),
-            &fleet.list_set_aside(),
-            &self.args.consent.accept,
-        )
-    }
-
-    fn survey_after_election(&mut self) -> Result<ClusterSurvey> {
+    pub(super) fn survey_after_election(&mut self) -> Result<ClusterSurvey> {
         let _spinner = start_spinner("Checking the members");
         let start = Instant::now();
-        // The other goals replace the data, whether or not it has a quorum.
-        let needs_quorum = matches!(self.goal, Goal::Apply | Goal::Recover | Goal::Undo(_));
         loop {
             let survey = self.executor.fleet.survey(false)?;
-            let may_elect = needs_quorum
-                && survey.hosts.iter().any(|host| host.is_running && host.member.is_some());
+            let may_elect =
+                survey.hosts.iter().any(|host| host.is_running && host.member.is_some());
             if survey.witness().is_some() || !may_elect || start.elapsed() > ELECTION_TIMEOUT {
                 return Ok(survey);
             }
@@ -258,117 +294,89 @@ impl ClusterRun<'_> {
         }
     }
 
-    /// Prints the facts that decide a plan, and fails if it has a risk that was not accepted.
-    fn review(&mut self, plan: &[ClusterStep], is_first_plan: bool) -> Result<()> {
+    pub(super) fn print_plan(&self, plan: &[ClusterStep]) {
+        review::print_plan(&self.executor.fleet, plan, &self.executor.describe_plan(plan));
+    }
+
+    /// Checks that applying the cluster file reverts nobody's changes, and abandons no cluster.
+    pub(super) fn check_cluster_file(&self) -> Result<()> {
         let accepted = &self.args.consent.accept;
-        if is_first_plan && !matches!(self.goal, Goal::Reset) {
-            review::check_nothing_reverted(&self.executor.fleet, &self.known_texts, accepted)?;
-            review::check_members_stay(&self.executor.fleet, accepted)?;
+        review::check_nothing_reverted(&self.executor.fleet, &self.known_texts, accepted)?;
+        review::check_members_stay(&self.executor.fleet, accepted)
+    }
+
+    /// Prints the facts that decide a plan, and fails if it has a risk that was not accepted.
+    fn review(&mut self, goal: Goal, plan: &[ClusterStep], is_first_plan: bool) -> Result<()> {
+        if goal == Goal::Reset {
+            return review::review_reset(&mut self.executor.fleet, &self.args.consent.accept);
+        }
+        if is_first_plan {
+            self.check_cluster_file()?;
         }
 
-        match self.goal {
-            Goal::Restore(BackupSource { file: Some(backup), .. }) => self.review_backup(backup)?,
-            Goal::Undo(requested_id) => {
-                let cluster_id = self.choose_undo_target(requested_id)?;
-                review::review_undo(&mut self.executor.fleet, cluster_id, accepted)?;
-            }
-            Goal::Reset => review::review_reset(&mut self.executor.fleet, accepted)?,
-            Goal::Restore(_) | Goal::Apply | Goal::Recover => {}
-        }
         if let Some(step) = find_step(plan, HostAction::Stage(DataSource::Survivor)) {
             self.executor.review_survivor(&step.host)?;
         }
-
         if includes(plan, HostAction::Join) {
             self.executor.fleet.check_network()?;
         }
-        if replaces_cluster(plan) {
+        if includes(plan, HostAction::Activate) {
             self.executor.check_absent_hosts_are_down()?;
         }
         Ok(())
     }
 
-    fn review_backup(&mut self, backup: &Backup) -> Result<()> {
-        let current_facts = self.executor.fleet.read_current_facts()?;
-        print_line(backup.compare(current_facts.as_ref()));
-        backup.check_cluster(current_facts.as_ref(), &self.args.consent.accept)
-    }
-
-    fn confirm(&self, question: &str) -> Result<()> {
-        if self.args.consent.yes {
+    /// Asks the command's only question, unless that is to be about a later plan.
+    fn confirm(&mut self, goal: Goal, plan: &[ClusterStep]) -> Result<()> {
+        if self.is_confirmed || self.args.consent.yes {
             return Ok(());
         }
-        ensure!(
-            io::stdin().is_terminal(),
-            "there is no terminal to ask for confirmation; pass --yes"
-        );
-        ask(question)
-    }
 
-    /// Executes a plan. A restore that fails before it may stop a member leaves the record as it was,
-    /// so that the previous restore can still be undone.
-    fn execute_or_withdraw(&mut self, plan: &[ClusterStep]) -> Result<()> {
-        let previous_record = self.record.clone();
-        let result = self.execute(plan);
-        let is_refused = matches!(self.goal, Goal::Restore(_))
-            && self.record.as_ref().is_some_and(|record| record.is_finished);
-        if is_refused && let Some(record) = previous_record {
-            self.save_record(record)?;
+        // Without a quorum, a plan can only start members. The next survey shows the rest.
+        let is_startup = self.executor.fleet.compare().witness().is_none()
+            && !includes(plan, HostAction::Activate);
+        let question = match goal {
+            Goal::Reset => "Take this cluster down on all of these hosts?",
+            // The facts of the survivor are known only after these harmless steps.
+            Goal::Recover if is_startup => return self.args.consent.check_can_ask(),
+            Goal::Apply if is_startup => {
+                "Start these members, and then apply the rest of the file?"
+            }
+            Goal::Apply | Goal::Recover => "Continue?",
+        };
+        self.args.consent.confirm(question)?;
+        self.is_confirmed = true;
+        if self.plan(goal)? != plan {
+            bail!("the hosts have changed while the question was open. Run this command again");
         }
-        result
+        Ok(())
     }
 
-    fn execute(&mut self, plan: &[ClusterStep]) -> Result<()> {
+    fn execute(&mut self, goal: Goal, plan: &[ClusterStep]) -> Result<()> {
         // New certificates are saved before any host gets them.
         self.output.write()?;
-        let had_data = !self.executor.fleet.current_cluster_ids().is_empty();
-        match self.goal {
-            Goal::Restore(source) => {
-                self.executor.backup = Some(source);
-                if !self.is_retry(source)? {
-                    self.record_current_cluster()?;
-                }
-            }
-            Goal::Undo(requested_id) => self.record_undo(self.choose_undo_target(requested_id)?)?,
-            // A resumed reset keeps the first record.
-            Goal::Reset if had_data => self.record_current_cluster()?,
-            Goal::Reset | Goal::Apply | Goal::Recover => {}
+        if goal != Goal::Reset {
+            self.executor.old_data_name = new_old_data_name();
         }
-        if replaces_cluster(plan) {
-            self.executor.prepare_disks()?;
+        let is_replacing = includes(plan, HostAction::Activate);
+        if is_replacing {
+            self.executor.prepare_disks().context("nothing was stopped")?;
         }
 
-        let groups = self.executor.describe_plan(plan);
-        for (index, group) in groups.iter().enumerate() {
-            let label = format!("[{}/{}] {}", index + 1, groups.len(), group.description);
-            self.execute_steps(&group.steps, replaces_cluster(plan), &label)?;
-            match group.steps[0].action {
-                HostAction::Stage(DataSource::Backup) => self.confirm_staged_backup()?,
-                HostAction::Activate => {
-                    self.goal = Goal::Apply;
-                    self.record_applied_file()?;
-                }
-                _ => {}
-            }
-        }
+        self.begin_plan(plan);
+        self.execute_steps(plan, is_replacing)?;
 
-        let displacing_actions =
-            [HostAction::SetAside, HostAction::Uninstall, HostAction::Activate];
-        let has_displaced_data = plan.iter().any(|step| {
-            displacing_actions.contains(&step.action) && !self.executor.has_given_up(step)
-        });
-        if had_data && has_displaced_data {
+        if goal != Goal::Reset && self.executor.fleet.has_old_data(&self.executor.old_data_name) {
             print_line(format_args!(
-                "The former data stays in {DATA_DIR}/replaced-* until you delete it."
+                "The former data stays until you delete it; see `{}`.",
+                self.args.format_command("old-data list", "")
             ));
         }
-        if includes(plan, HostAction::Stage(DataSource::Survivor))
-            || matches!(self.goal, Goal::Undo(_))
-        {
+        if includes(plan, HostAction::Stage(DataSource::Survivor)) {
             print_line("Restart clients that cache data, because they may have seen lost writes.");
         }
         if includes(plan, HostAction::Stage(DataSource::Empty)) {
-            let dir = instructions::quote_path(&self.args.directory.dir)?;
+            let dir = self.args.hosts.directory.format_dir();
             print_line(format_args!(
                 "For etcdctl, run `. {dir}/etcdctl.env`. For other clients, see {dir}/clients.txt."
             ));
@@ -376,23 +384,51 @@ impl ClusterRun<'_> {
         Ok(())
     }
 
-    fn execute_steps(
+    /// Starts numbering the steps of `plan`.
+    pub(super) fn begin_plan(&mut self, plan: &[ClusterStep]) {
+        self.line_count = self.executor.describe_plan(plan).len();
+        self.executed_line_count = 0;
+    }
+
+    /// Executes the next steps of the current plan. `is_replacing` says whether that plan puts another
+    /// cluster in place of the current one.
+    pub(super) fn execute_steps(
         &mut self,
         steps: &[ClusterStep],
         is_replacing: bool,
-        label: &str,
     ) -> Result<()> {
-        let spinner = start_spinner(label.to_owned());
+        for group in self.executor.describe_plan(steps) {
+            self.executed_line_count += 1;
+            let number = format!("[{}/{}] ", self.executed_line_count, self.line_count);
+            self.execute_group(&group, is_replacing, &number)?;
+            if group.steps[0].action == HostAction::Activate {
+                self.record_applied_file()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes steps that come before the plan, and stop nothing.
+    pub(super) fn execute_unnumbered(&mut self, steps: &[ClusterStep]) -> Result<()> {
+        for group in self.executor.describe_plan(steps) {
+            self.execute_group(&group, false, "")?;
+        }
+        Ok(())
+    }
+
+    fn execute_group(&mut self, group: &StepGroup, is_replacing: bool, number: &str) -> Result<()> {
+        let label = format!("{number}{}", group.description);
+        let spinner = start_spinner(label.clone());
         let show_obstacle =
             |obstacle: &_| spinner.set_message(format!("{label} (waiting: {obstacle})"));
-        for step in steps {
-            let result = self.executor.execute(step, is_replacing, show_obstacle);
-            result
-                .map_err(|error| anyhow!("{label}: {error:#}\n{}", self.advise_after_failure()))?;
+        for step in &group.steps {
+            self.executor
+                .execute(step, is_replacing, show_obstacle)
+                .context(FailedStep(label.clone()))?;
         }
         drop(spinner);
 
-        if steps.iter().any(|step| self.executor.has_given_up(step)) {
+        if group.steps.iter().any(|step| self.executor.has_given_up(step)) {
             print_line(format_args!("{label}: failed"));
         } else {
             print_line(label);
@@ -401,78 +437,6 @@ impl ClusterRun<'_> {
             print_line(remark);
         }
         Ok(())
-    }
-
-    fn advise_after_failure(&self) -> &'static str {
-        let can_undo = self.record.as_ref().is_some_and(|record| {
-            !record.is_finished && record.old_cluster_id.is_some() && !record.backup_id.is_empty()
-        });
-        if can_undo {
-            "Fix the cause, and run this command again to resume. To return to the old data instead, \
-             run `mainstay-operator cluster restore --undo`."
-        } else {
-            "Fix the cause, and run this command again to resume."
-        }
-    }
-
-    /// Shows the facts of an archive, which are only known now, and records the restore.
-    fn confirm_staged_backup(&mut self) -> Result<()> {
-        let Goal::Restore(source) = self.goal else { bail!("no backup was requested") };
-        if let Some(backup) = self.executor.exported_backup.take() {
-            self.review_backup(&backup)?;
-            self.confirm("Replace the cluster's data with this backup?")?;
-        }
-
-        let mut record = self.record.take().context("the restore was not recorded")?;
-        let staged = self.executor.staged.as_ref().context("the backup was not staged")?;
-        record.begin_attempt(&source.id, staged);
-        self.save_record(record)
-    }
-
-    fn record_undo(&mut self, cluster_id: u64) -> Result<()> {
-        let mut record = self.record.take().unwrap_or_else(|| RestoreRecord::new(None));
-        record.begin_undo(cluster_id);
-        self.save_record(record)
-    }
-
-    fn is_retry(&mut self, source: &BackupSource) -> Result<bool> {
-        let Some(record) = self.record.as_ref().filter(|record| !record.is_finished) else {
-            return Ok(false);
-        };
-        let is_serving = self.executor.fleet.compare().witness().is_some();
-        let facts = self.executor.fleet.read_current_facts()?;
-        Ok(record.is_retried_by(&source.id, is_serving, facts.as_ref()))
-    }
-
-    /// Makes the current cluster the one that `restore --undo` returns to. Otherwise an undo after an
-    /// early interruption would revert the previous restore.
-    fn record_current_cluster(&mut self) -> Result<()> {
-        let record = RestoreRecord::new(self.executor.fleet.compare().cluster_id());
-        self.save_record(RestoreRecord { is_finished: true, ..record })
-    }
-
-    fn finish_reset(&mut self) -> Result<()> {
-        if !self.args.dry_run {
-            self.output.remove(APPLIED_FILE)?;
-            self.finish_record()?;
-        }
-        print_line(
-            "The cluster is down. `cluster apply` now creates an empty one, and `cluster restore \
-             --undo` brings this one back.",
-        );
-        Ok(())
-    }
-
-    fn finish_record(&mut self) -> Result<()> {
-        match self.record.clone().filter(|record| !record.is_finished) {
-            Some(record) => self.save_record(RestoreRecord { is_finished: true, ..record }),
-            None => Ok(()),
-        }
-    }
-
-    fn save_record(&mut self, record: RestoreRecord) -> Result<()> {
-        let record = self.record.insert(record);
-        if self.args.dry_run { Ok(()) } else { record.save(self.output.root()) }
     }
 
     fn record_applied_file(&mut self) -> Result<()> {
@@ -488,9 +452,4 @@ fn find_step(plan: &[ClusterStep], action: HostAction) -> Option<&ClusterStep> {
 
 fn includes(plan: &[ClusterStep], action: HostAction) -> bool {
     find_step(plan, action).is_some()
-}
-
-/// Returns whether a plan ends the current cluster, and puts another one in place.
-fn replaces_cluster(plan: &[ClusterStep]) -> bool {
-    plan.iter().any(|step| matches!(step.action, HostAction::Activate | HostAction::PutBack(_)))
 }

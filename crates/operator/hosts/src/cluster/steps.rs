@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use mainstay_cli::progress::start_spinner;
 use mainstay_operator_plan::RolloutObstacle;
 use mainstay_operator_plan::cluster::{
@@ -13,53 +13,20 @@ use mainstay_operator_plan::cluster::{
 use mainstay_restore::process::POLL_INTERVAL;
 use mainstay_restore::terminal::print_line;
 use mainstay_restore::{
-    ArchivePoint, Backup, MemberDir, Risk, StagedMember, check_members_stopped, check_space,
-    format_facts,
+    Backup, BackupSource, ConsentArgs, RestoreRecord, StagedMember, check_members_stopped,
+    check_space, format_facts, new_old_data_name,
 };
 use mainstay_types::MemberId;
 use serde::de::DeserializeOwned;
 
-use super::binaries::{BINARY_NAMES, digest_file};
+use super::binaries::BINARY_NAMES;
 use super::fleet::{Fleet, name_host};
 use super::protocol::{AgentRequest, HostChange, HostFiles, MemberTask};
+use super::restore::locate_on_host;
 use super::settings::DATA_DIR;
 use super::spec::{CLUSTER_FILE, VERSION};
 use crate::host_address::HostAddress;
 use crate::supervisor::{InitialData, StageRequest, StageResult};
-
-/// The backup to restore.
-pub(super) struct BackupSource {
-    /// A text that differs for any other backup.
-    pub(super) id: String,
-    /// A snapshot on this machine. An archive can only be inspected on a host.
-    pub(super) file: Option<Backup>,
-    /// Where the host finds the data.
-    data: InitialData,
-}
-
-impl BackupSource {
-    /// Inspects `source`, which is the path of a snapshot or the URL of an archive.
-    pub(super) fn open(
-        source: &str,
-        point: &ArchivePoint,
-        accepted: &[Risk],
-    ) -> Result<BackupSource> {
-        if source.contains("://") {
-            let id = format!("{source} {}", point.to_args().join(" "));
-            let data = InitialData::Archive { url: source.to_owned(), point: point.clone() };
-            return Ok(BackupSource { id, file: None, data });
-        }
-
-        ensure!(
-            *point == ArchivePoint::default(),
-            "--to-time, --to-revision and --timeline need the URL of an archive"
-        );
-        let _spinner = start_spinner("Checking the backup");
-        let file = Backup::inspect(Path::new(source), accepted)?;
-        let data = InitialData::File(MemberDir::new(Path::new(DATA_DIR)).staged_backup_path());
-        Ok(BackupSource { id: digest_file(&file.path)?, file: Some(file), data })
-    }
-}
 
 /// Consecutive steps that take one line of the plan.
 pub(super) struct StepGroup {
@@ -79,11 +46,18 @@ enum AwaitedState {
 
 pub(super) struct StepExecutor<'a> {
     pub(super) fleet: Fleet<'a>,
-    accepted: &'a [Risk],
-    pub(super) backup: Option<&'a BackupSource>,
+    consent: &'a ConsentArgs,
+    /// The name under which all hosts set their data aside.
+    pub(super) old_data_name: String,
+    /// The unfinished restore whose data is put back.
+    pub(super) record: Option<RestoreRecord>,
+    /// What to stage as a backup.
+    pub(super) backup: Option<BackupSource>,
+    /// The revision that the staged backup must exceed.
+    pub(super) current_revision: i64,
     pub(super) staged: Option<StagedMember>,
-    /// The state that the staged member has got from an archive.
-    pub(super) exported_backup: Option<Backup>,
+    /// The backup as the staging host has read it.
+    pub(super) staged_backup: Option<Backup>,
     /// The absent hosts whose members were found not to respond.
     silent_hosts: BTreeSet<HostAddress>,
     /// What the last step has to tell the administrator.
@@ -91,13 +65,16 @@ pub(super) struct StepExecutor<'a> {
 }
 
 impl<'a> StepExecutor<'a> {
-    pub(super) fn new(fleet: Fleet<'a>, accepted: &'a [Risk]) -> StepExecutor<'a> {
+    pub(super) fn new(fleet: Fleet<'a>, consent: &'a ConsentArgs) -> StepExecutor<'a> {
         StepExecutor {
             fleet,
-            accepted,
+            consent,
+            old_data_name: new_old_data_name(),
+            record: None,
             backup: None,
+            current_revision: 0,
             staged: None,
-            exported_backup: None,
+            staged_backup: None,
             silent_hosts: BTreeSet::new(),
             remarks: Vec::new(),
         }
@@ -147,10 +124,8 @@ impl<'a> StepExecutor<'a> {
                 "set the data aside, and start the prepared cluster".into()
             }
             (HostAction::Activate, _) => "start the prepared cluster".into(),
-            (HostAction::PutBack(_), _) => "put the old data back".into(),
-            (HostAction::Uninstall, _) => {
-                "set the data aside, and delete the unit and certificates".into()
-            }
+            (HostAction::PutBack, _) => "put the old data back".into(),
+            (HostAction::Uninstall, _) => "uninstall the member, and keep its data".into(),
             (HostAction::Configure, _) => "update the files, without a restart".into(),
         }
     }
@@ -161,7 +136,7 @@ impl<'a> StepExecutor<'a> {
         let facts: Option<_> = host.agent.call(&AgentRequest::ReadFacts(host.address.clone()))?;
         print_line(format_facts(&[(&format!("Survivor on {name}"), facts.as_ref())]));
 
-        let task = MemberTask::CompareWithArchive { accepted: self.accepted.to_vec() };
+        let task = MemberTask::CompareWithArchive { accepted: self.consent.accept.clone() };
         let comparison: String = self.run_as_member(name, task)?;
         print_line(format_args!("Note: {comparison}."));
         Ok(())
@@ -180,7 +155,7 @@ impl<'a> StepExecutor<'a> {
                 self.silent_hosts.insert(address);
             }
         }
-        check_members_stopped(&running, self.accepted)
+        check_members_stopped(&running, self.consent)
     }
 
     /// Finds a disk that hangs or is read-only before any member has stopped.
@@ -188,9 +163,7 @@ impl<'a> StepExecutor<'a> {
         for host in &mut self.fleet.hosts[..self.fleet.desired.hosts.len()] {
             let _spinner = start_spinner(format!("Checking the disk of {}", host.address));
             let result = host.agent.change(HostChange::PrepareDisk);
-            result
-                .map_err(|error| name_host(&host.address, error))
-                .context("nothing was stopped")?;
+            result.map_err(|error| name_host(&host.address, error))?;
         }
         Ok(())
     }
@@ -205,9 +178,8 @@ impl<'a> StepExecutor<'a> {
     ) -> Result<()> {
         let name = step.host.as_str();
         let survey = self.wait_until_safe(step, on_wait)?;
-        if survey.host(name).is_none_or(|host| !host.is_desired)
-            && matches!(step.action, HostAction::Stop | HostAction::Uninstall)
-        {
+        let old_data_name = self.old_data_name.clone();
+        if survey.host(name).is_none_or(|host| !host.is_desired) && is_dismissal(step.action) {
             return self.dismiss(name, step.action);
         }
         // A leaving host may have failed to stop.
@@ -222,24 +194,25 @@ impl<'a> StepExecutor<'a> {
             HostAction::Restart => self.restart(name, AwaitedState::Serving),
             HostAction::RemoveMember(id) => self.remove_member(step, id),
             HostAction::Stop => self.change(name, HostChange::Stop),
-            HostAction::SetAside => self.change(name, HostChange::SetAside),
+            HostAction::SetAside => self.change(name, HostChange::SetAside { old_data_name }),
             HostAction::Join => {
                 let db_sizes = self.fleet.hosts.iter().map(|host| host.report.db_bytes);
                 let db_bytes = db_sizes.filter(|bytes| *bytes > 0).min().unwrap_or(0);
                 self.check_space(name, db_bytes)?;
                 self.restart(name, AwaitedState::Joined)
             }
-            HostAction::PutBack(cluster_id) => {
-                self.change(name, HostChange::PutBack { cluster_id })
+            HostAction::PutBack => {
+                let record = self.record.clone().context("no restore is unfinished")?;
+                self.change(name, HostChange::PutBack(record))
             }
             HostAction::Stage(source) => self.stage(name, source),
             HostAction::Activate => {
                 let cluster_id = self.staged.as_ref().context("nothing was staged")?.cluster_id;
-                self.change(name, HostChange::InstallStaged { cluster_id })?;
+                self.change(name, HostChange::InstallStaged { cluster_id, old_data_name })?;
                 self.fleet.replaceable_hosts.clear();
                 self.restart(name, AwaitedState::Serving)
             }
-            HostAction::Uninstall => self.change(name, HostChange::Uninstall),
+            HostAction::Uninstall => self.change(name, HostChange::Uninstall { old_data_name }),
             HostAction::Configure => {
                 self.write_unit(name)?;
                 let bin_dir = self.fleet.binaries.host_dir.clone().into();
@@ -249,18 +222,19 @@ impl<'a> StepExecutor<'a> {
         }
     }
 
-    /// Stops or uninstalls a leaving host. A broken disk is a common reason to remove one, so its
-    /// failure must not block the others.
+    /// Sets the data of a leaving host aside, or uninstalls it. A broken disk is a common reason to
+    /// remove a host, so its failure must not block the others.
     fn dismiss(&mut self, name: &str, action: HostAction) -> Result<()> {
         let Ok(host) = self.fleet.host(name) else { return Ok(()) };
         let address = host.address.clone();
-        let mut result = host.agent.change(HostChange::Stop);
-        if action == HostAction::Uninstall {
-            result = result.and_then(|()| host.agent.change(HostChange::Uninstall));
-        }
+        let old_data_name = self.old_data_name.clone();
+        let change = match action {
+            HostAction::Uninstall => HostChange::Uninstall { old_data_name },
+            _ => HostChange::SetAside { old_data_name },
+        };
 
-        match result {
-            Ok(()) if action == HostAction::Stop => {}
+        match host.agent.change(HostChange::Stop).and_then(|()| host.agent.change(change)) {
+            Ok(()) if action != HostAction::Uninstall => {}
             Ok(()) => self.fleet.hosts.retain(|host| host.address != address),
             Err(error) => {
                 self.remarks.push(format!(
@@ -273,10 +247,10 @@ impl<'a> StepExecutor<'a> {
         Ok(())
     }
 
-    /// Returns whether `step` was to stop or uninstall a leaving host, which has failed instead.
+    /// Returns whether `step` was to dismiss a leaving host, which has failed instead.
     pub(super) fn has_given_up(&self, step: &ClusterStep) -> bool {
         let is_absent = self.fleet.absent_hosts.keys().any(|address| address.as_str() == step.host);
-        is_absent && matches!(step.action, HostAction::Stop | HostAction::Uninstall)
+        is_absent && is_dismissal(step.action)
     }
 
     fn wait_until_safe(
@@ -327,7 +301,9 @@ impl<'a> StepExecutor<'a> {
     }
 
     fn write_unit(&mut self, name: &str) -> Result<()> {
-        let settings = self.fleet.settings(&self.fleet.desired.hosts[&name.parse()?]);
+        // An abort also starts leaving hosts, which keep their files.
+        let Some(desired) = self.fleet.desired.hosts.get(&name.parse()?) else { return Ok(()) };
+        let settings = self.fleet.settings(desired);
         let unit = self.fleet.unit();
         let report = &self.fleet.host(name)?.report;
         if report.has_unit(&unit, &settings) {
@@ -412,26 +388,28 @@ impl<'a> StepExecutor<'a> {
     }
 
     fn stage(&mut self, name: &str, source: DataSource) -> Result<()> {
-        let backup = self.backup.filter(|_| source == DataSource::Backup);
-        let file = backup.and_then(|backup| backup.file.as_ref());
-        if let Some(file) = file {
-            // The copy and the restored member must not fill the disk of the running member.
-            self.check_space(name, 2 * std::fs::metadata(&file.path)?.len())?;
-            self.fleet
-                .host(name)?
-                .agent
-                .upload(&file.path, |len| HostChange::UploadBackup { len })?;
-        }
-
-        let data = match (backup, source) {
-            (Some(backup), _) => backup.data.clone(),
-            (None, DataSource::Survivor) => InitialData::Survivor,
-            (None, DataSource::Empty) => InitialData::Empty,
-            (None, DataSource::Backup) => bail!("no backup was requested"),
+        let data = match source {
+            DataSource::Empty => InitialData::Empty,
+            DataSource::Survivor => InitialData::Survivor,
+            DataSource::Backup => {
+                let backup = self.backup.clone().context("no backup was requested")?;
+                if let BackupSource::File(path) = &backup {
+                    // The copy and the restored member must not fill the running member's disk.
+                    self.check_space(name, 2 * std::fs::metadata(path)?.len())?;
+                    let agent = &mut self.fleet.host(name)?.agent;
+                    agent.upload(path, |len| HostChange::UploadBackup { len })?;
+                }
+                InitialData::Backup(locate_on_host(&backup))
+            }
         };
-        let accepted = self.accepted.to_vec();
-        let request =
-            StageRequest { data, root_password: None, accepted, timeout: self.fleet.timeout };
+
+        let request = StageRequest {
+            data,
+            current_revision: self.current_revision,
+            root_password: None,
+            accepted: self.consent.accept.clone(),
+            timeout: self.fleet.timeout,
+        };
         let StageResult { member, backup } =
             self.run_as_member(name, MemberTask::Stage(request))?;
         for address in self.fleet.desired.hosts.keys().filter(|address| address.as_str() != name) {
@@ -439,7 +417,7 @@ impl<'a> StepExecutor<'a> {
         }
 
         self.remarks.extend(member.warnings.iter().map(|warning| format!("Warning: {warning}.")));
-        self.exported_backup = backup.filter(|_| file.is_none());
+        self.staged_backup = backup;
         self.staged = Some(member);
         Ok(())
     }
@@ -456,4 +434,8 @@ impl<'a> StepExecutor<'a> {
         let free_bytes = self.fleet.host(name)?.report.free_bytes;
         check_space(format_args!("{DATA_DIR} on {name}"), free_bytes, data_bytes)
     }
+}
+
+fn is_dismissal(action: HostAction) -> bool {
+    matches!(action, HostAction::SetAside | HostAction::Uninstall)
 }

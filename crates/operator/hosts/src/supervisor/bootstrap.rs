@@ -3,7 +3,7 @@
 //! The supervisor calls these functions itself, and the `cluster` commands call them on a host. They
 //! block, and need the member's user and environment.
 
-use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use mainstay_encryption::EncryptionKeys;
 use mainstay_env_os::OsDisk;
 use mainstay_restore::process::{DATA_TIMEOUT_FACTOR, run_command, tool_command};
 use mainstay_restore::{
-    ArchivePoint, Backup, MemberSettings, Risk, StageOptions, StagedMember, stage_member,
+    Backup, BackupSource, MemberSettings, Risk, StageOptions, StagedMember, stage_member,
 };
 use mainstay_snapshot_file::read_latest_revision;
 use serde::{Deserialize, Serialize};
@@ -23,12 +23,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum InitialData {
     Empty,
-    /// A snapshot file, or a database.
-    File(PathBuf),
-    Archive {
-        url: String,
-        point: ArchivePoint,
-    },
+    Backup(BackupSource),
     /// The stopped member of this host.
     Survivor,
 }
@@ -37,6 +32,8 @@ pub(crate) enum InitialData {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StageRequest {
     pub(crate) data: InitialData,
+    /// The revision of the data that is being replaced, or 0 if that is unknown.
+    pub(crate) current_revision: i64,
     pub(crate) root_password: Option<String>,
     pub(crate) accepted: Vec<Risk>,
     pub(crate) timeout: Duration,
@@ -50,40 +47,52 @@ pub(crate) struct StageResult {
 
 /// Prepares the first member of a new cluster next to the old data, without installing it.
 pub(crate) fn stage(settings: &MemberSettings, request: &StageRequest) -> Result<StageResult> {
-    let StageRequest { data, root_password, accepted, timeout } = request;
+    let StageRequest { data, current_revision, root_password, accepted, timeout } = request;
     let dir = &settings.data_dir;
-    let backup = match data {
-        InitialData::Empty => check_may_be_empty(settings).map(|()| None)?,
-        InitialData::File(path) => {
+    match data {
+        InitialData::Empty => check_may_be_empty(settings)?,
+        InitialData::Backup(BackupSource::File(path)) => {
             ensure!(path.exists(), "waiting for the snapshot file {}", path.display());
-            Some(Backup::inspect(path, accepted)?)
         }
-        InitialData::Archive { url, point } => {
-            let mut export = tool_command("etcdutl");
-            export.args(["archive", "export", url]);
-            if let Some(ArchiveConfig { config, keys, .. }) = &settings.config.archive {
-                export.envs(config.iter().map(|path| ("ETCD_ARCHIVE_CONFIG", path)));
-                export.envs(keys.iter().map(|path| ("ETCD_ARCHIVE_KEYS", path)));
-            }
-            Some(Backup::export(export, point, &dir.staged_backup_path(), accepted, *timeout)?)
+        InitialData::Backup(_) | InitialData::Survivor => {}
+    }
+
+    let staging_dir = dir.create_staging_dir()?;
+    let backup = match data {
+        InitialData::Empty => None,
+        InitialData::Backup(source) => {
+            let build_export = |url: &str| Ok(build_export_command(settings, url));
+            Some(source.open(&staging_dir, build_export, accepted, *timeout)?)
         }
         InitialData::Survivor => {
-            dir.create_staging_dir()?;
+            let staged_dir = staging_dir.member();
             let mut etcdutl = tool_command("etcdutl");
-            etcdutl.args(["recover", "--apply", "--to"]).arg(dir.staged().path()).arg(dir.path());
-            run_command(&mut etcdutl, timeout.saturating_mul(DATA_TIMEOUT_FACTOR))?;
-            return Ok(StageResult { member: StagedMember::read(dir)?, backup: None });
+            etcdutl.args(["recover", "--apply", "--to"]).arg(staged_dir.path()).arg(dir.path());
+            run_command(&mut etcdutl, timeout.saturating_mul(DATA_TIMEOUT_FACTOR))
+                .map_err(|error| staging_dir.clarify(&error))?;
+            return Ok(StageResult { member: StagedMember::read(&staged_dir)?, backup: None });
         }
     };
 
     let options = StageOptions {
         backup: backup.as_ref(),
         bump_revision: None,
+        current_revision: *current_revision,
         root_password: root_password.as_deref(),
         accepted,
         timeout: *timeout,
     };
-    Ok(StageResult { member: stage_member(settings, options)?, backup })
+    Ok(StageResult { member: stage_member(settings, &staging_dir, options)?, backup })
+}
+
+fn build_export_command(settings: &MemberSettings, url: &str) -> Command {
+    let mut export = tool_command("etcdutl");
+    export.args(["archive", "export", url]);
+    if let Some(ArchiveConfig { config, keys, .. }) = &settings.config.archive {
+        export.envs(config.iter().map(|path| ("ETCD_ARCHIVE_CONFIG", path)));
+        export.envs(keys.iter().map(|path| ("ETCD_ARCHIVE_KEYS", path)));
+    }
+    export
 }
 
 fn check_may_be_empty(settings: &MemberSettings) -> Result<()> {

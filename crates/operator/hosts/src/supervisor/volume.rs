@@ -13,7 +13,7 @@ use mainstay_backend::{Backend, BackendOptions, Bucket, bolt, meta};
 use mainstay_cli::etcdutl::TERMS_PER_EPOCH;
 use mainstay_env_os::{OsDisk, sync_directory, sync_directory_if_supported};
 use mainstay_operator_plan::supervisor::{ClusterHistory, SupervisorRequest, VolumeState};
-use mainstay_restore::MemberDir;
+use mainstay_restore::{MemberDir, new_old_data_name};
 use mainstay_types::DataDir;
 use mainstay_wal::{Wal, WalMetadata};
 use tracing::warn;
@@ -55,8 +55,8 @@ fn read_db_number(dir: &MemberDir, key: &[u8]) -> Result<u64> {
 /// Otherwise etcd would ask its peers for the ID, and a lagging peer could return the ID of this
 /// host's former member, whose log is lost.
 pub(super) fn stage_empty_member(dir: &MemberDir, owner: WalMetadata) -> Result<()> {
-    dir.create_staging_dir()?;
-    let DataDir { snap, db, wal, .. } = dir.staged().layout();
+    let staging_dir = dir.create_staging_dir()?;
+    let DataDir { snap, db, wal, .. } = staging_dir.member().layout();
     dir.with_path_context(fs::DirBuilder::new().recursive(true).mode(0o700).create(&snap))?;
 
     Backend::open(Arc::new(OsDisk), &db, BackendOptions::default(), &mut |_, _, _| {})?;
@@ -67,29 +67,33 @@ pub(super) fn stage_empty_member(dir: &MemberDir, owner: WalMetadata) -> Result<
 
 /// Replaces the member with the staged one.
 pub(super) fn install_staged(dir: &MemberDir) -> Result<()> {
-    dir.install_member(dir.staged().path()).map(log_old_data_location)
+    dir.install_staged_member(&new_old_data_name()).map(log_old_data_location)
 }
 
 pub(super) fn set_member_aside(dir: &MemberDir) -> Result<()> {
-    dir.set_member_aside().map(log_old_data_location)
+    dir.set_member_aside(&new_old_data_name()).map(log_old_data_location)
 }
 
-fn log_old_data_location(replaced_dir: Option<PathBuf>) {
+fn log_old_data_location(replaced_dir: Option<MemberDir>) {
     if let Some(replaced_dir) = replaced_dir {
         warn!(
             "the former data is in {}. Keep it until you have checked that the cluster has your \
              data, and have taken a backup",
-            replaced_dir.display()
+            replaced_dir.path().display()
         );
     }
 }
 
-pub(crate) fn request_path(dir: &MemberDir, request: SupervisorRequest) -> PathBuf {
-    dir.path().join(match request {
+pub(super) fn request_path(dir: &MemberDir, request: SupervisorRequest) -> PathBuf {
+    dir.path().join(request_file_name(request))
+}
+
+pub(crate) fn request_file_name(request: SupervisorRequest) -> &'static str {
+    match request {
         SupervisorRequest::Create => "create",
         SupervisorRequest::Join => "join",
         SupervisorRequest::Recover => "recover",
-    })
+    }
 }
 
 /// Removes all request files, and returns one of the requests.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -18,14 +18,13 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use mainstay_operator_plan::progressing_condition;
 use mainstay_restore::process::tool_command;
 use mainstay_restore::terminal::print_line;
-use mainstay_restore::{Backup, MemberFacts};
+use mainstay_restore::{Backup, BackupSource, MemberFacts};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
 use super::ClusterRestoreArgs;
 use super::host::{KUBERNETES_DIR, MANIFESTS_DIR, RunbookHost};
-use super::restore::{self, poll_until_ok};
-use super::restore_plan::{RestorePlan, plan_restore};
+use super::restore::poll_until_ok;
 use crate::api::ApiClient;
 use crate::context::{
     ClusterObservation, OperatorContext, RESTORE_LEASE, STOP_AT_ANNOTATION, parse_url_host,
@@ -49,51 +48,79 @@ struct BlockingClusterClient {
     runtime: Runtime,
 }
 
+/// IP addresses of control plane hosts, by Node name.
+type HostAddresses = BTreeMap<String, IpAddr>;
+
 /// The rest of the control plane, as it was before any host stopped.
-struct OtherHosts {
+pub(super) struct OtherHosts {
     cluster_client: BlockingClusterClient,
     /// The other control plane hosts, excluding those named by `--lost`.
     addresses: HostAddresses,
     /// The current cluster state, or `None` if it could not be read.
     observation: Option<ClusterObservation>,
+    /// Whether the hosts have been asked to stop.
+    may_have_stopped: bool,
 }
 
-/// Restores the archive at `url`, or the one in etcd's manifest if `url` is empty.
-pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs, url: &str) -> anyhow::Result<()> {
-    let prepare = || {
-        let (_, mut plan) = plan_restore(host, args, None)?;
-        let etcd_manifest = plan.pods.manifests["etcd"].clone();
-        let export = |path: &Path| export_snapshot(host, args, url, &etcd_manifest, path);
-        let prepared = plan.restore.prepare(args.bump_revision, export)?;
-        plan.choose_encryption(&prepared.backup.path)?;
-        let others = find_other_hosts(host, args, &etcd_manifest, &prepared.backup)?;
-        plan.restore
-            .confirm("All later writes are lost. Stop all hosts, and restore this state?")?;
-        Ok((plan, prepared, others))
-    };
-    let (RestorePlan { restore, mut pods }, prepared, others) =
-        prepare().map_err(restore::add_nothing_changed_note)?;
-    let OtherHosts { cluster_client, addresses: other_hosts, observation } = others;
+impl OtherHosts {
+    /// Finds the other hosts, and checks that each has stopped or can be asked to.
+    pub(super) fn find(
+        host: &RunbookHost,
+        args: &ClusterRestoreArgs,
+        etcd_manifest: &str,
+        backup: &Backup,
+    ) -> anyhow::Result<OtherHosts> {
+        let other_hosts = find_other_hosts(host, args, etcd_manifest, backup)?;
+        if !other_hosts.addresses.is_empty() {
+            let names = Vec::from_iter(other_hosts.addresses.keys().cloned()).join(", ");
+            print_line(format_args!("The restore also stops etcd and kube-apiserver on {names}."));
+        }
+        Ok(other_hosts)
+    }
 
-    let restart_command =
-        format!("mv {KUBERNETES_DIR}/{}/*.yaml {MANIFESTS_DIR}", files::STOPPED_FOR_RESTORE_DIR);
-    let add_restart_hint = |error: anyhow::Error| {
-        if other_hosts.is_empty() {
+    pub(super) fn stop(&mut self, host: &RunbookHost, timeout: Duration) -> anyhow::Result<()> {
+        self.may_have_stopped = !self.addresses.is_empty();
+        let observation = self.observation.as_ref();
+        stop_other_hosts(host, &self.cluster_client, observation, &self.addresses, timeout)
+    }
+
+    pub(super) fn add_restart_hint(&self, error: anyhow::Error) -> anyhow::Error {
+        if !self.may_have_stopped {
             return error;
         }
         anyhow!(
-            "{error:#}\nto restart a host that its operator has stopped, run on that host: \
-             {restart_command}"
+            "{error:#}\nto restart a host that its operator has stopped, run on that host: mv \
+             {KUBERNETES_DIR}/{}/*.yaml {MANIFESTS_DIR}",
+            files::STOPPED_FOR_RESTORE_DIR
         )
-    };
-    let stop = || {
-        stop_other_hosts(host, &cluster_client, observation.as_ref(), &other_hosts, args.timeout())
-    };
-    host.defer_signals(stop).map_err(add_restart_hint)?;
-    restore.switch(&prepared, &mut pods).map_err(add_restart_hint)?;
-    drop(prepared);
+    }
+}
 
-    rejoin_other_hosts(host, &cluster_client, !other_hosts.is_empty(), args).context(
+/// Returns the requested state of the archive in `--archive`, or else of the one in etcd's manifest.
+pub(super) fn choose_source(
+    args: &ClusterRestoreArgs,
+    etcd_manifest: &str,
+) -> anyhow::Result<BackupSource> {
+    let requested_url = args.archive.as_deref().filter(|url| !url.is_empty());
+    let url = requested_url
+        .or_else(|| manifest::normalized_flag_value(etcd_manifest, "archive-url"))
+        .context("etcd.yaml has no --archive-url: pass --archive=URL")?;
+    Ok(BackupSource::Archive { url: url.to_owned(), point: args.point.clone() })
+}
+
+/// Makes the other hosts join the restored member. A restore that resumes does not know them.
+pub(super) fn rejoin(
+    host: &RunbookHost,
+    args: &ClusterRestoreArgs,
+    etcd_manifest: &str,
+    other_hosts: Option<OtherHosts>,
+) -> anyhow::Result<()> {
+    let has_other_hosts = other_hosts.as_ref().is_none_or(|hosts| !hosts.addresses.is_empty());
+    let cluster_client = match other_hosts {
+        Some(hosts) => hosts.cluster_client,
+        None => create_cluster_client(host, etcd_manifest)?,
+    };
+    rejoin_other_hosts(host, &cluster_client, has_other_hosts, args).context(
         "the data is restored; continue with steps 3 and 4 of the restore in \
          docs/kubernetes/operator.md",
     )?;
@@ -101,21 +128,24 @@ pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs, url: &str) -> a
     Ok(())
 }
 
-/// IP addresses of control plane hosts, by Node name.
-type HostAddresses = BTreeMap<String, IpAddr>;
+fn create_cluster_client(
+    host: &RunbookHost,
+    etcd_manifest: &str,
+) -> anyhow::Result<BlockingClusterClient> {
+    let mut flags = OperatorArgs::parse_from(["mainstay-operator"]);
+    flags.root.clone_from(&host.root);
+    flags.node_name = manifest::normalized_flag_value(etcd_manifest, "name").map(str::to_owned);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(BlockingClusterClient { context: OperatorContext::new(flags)?, runtime })
+}
 
-/// Finds the other hosts, and checks that each has stopped or can be asked to.
 fn find_other_hosts(
     host: &RunbookHost,
     args: &ClusterRestoreArgs,
     etcd_manifest: &str,
     backup: &Backup,
 ) -> anyhow::Result<OtherHosts> {
-    let mut flags = OperatorArgs::parse_from(["mainstay-operator"]);
-    flags.root.clone_from(&host.root);
-    flags.node_name = manifest::normalized_flag_value(etcd_manifest, "name").map(str::to_owned);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let cluster_client = BlockingClusterClient { context: OperatorContext::new(flags)?, runtime };
+    let cluster_client = create_cluster_client(host, etcd_manifest)?;
     let observation = cluster_client
         .find_ready_server()
         .and_then(|server| {
@@ -168,23 +198,16 @@ fn find_other_hosts(
          with --lost. Then run this command again",
         unreachable_hosts.join(" and ")
     );
-    Ok(OtherHosts { cluster_client, addresses: other_hosts, observation })
+    Ok(OtherHosts { cluster_client, addresses: other_hosts, observation, may_have_stopped: false })
 }
 
-/// Exports the requested restore point to a snapshot file at `path`.
-fn export_snapshot(
+/// Returns the command that exports from the archive at `url`, with the operator's keys.
+pub(super) fn build_export(
     host: &RunbookHost,
-    args: &ClusterRestoreArgs,
     url: &str,
     etcd_manifest: &str,
-    path: &Path,
-) -> anyhow::Result<Backup> {
+) -> anyhow::Result<Command> {
     let manifest_url = manifest::normalized_flag_value(etcd_manifest, "archive-url");
-    let url = if url.is_empty() {
-        manifest_url.context("etcd.yaml has no --archive-url: pass --archive=URL")?
-    } else {
-        url
-    };
     let is_managed_by_operator =
         match manifest::normalized_flag_value(etcd_manifest, "archive-keys") {
             Some(keys_path) => keys_path == ARCHIVE_KEYS,
@@ -200,7 +223,7 @@ fn export_snapshot(
     archive::write_key_and_config_files(&files)?;
     let mut etcdutl = tool_command("etcdutl");
     etcdutl.args(["archive", "export"]).args(archive::etcdutl_args(&files, url));
-    Backup::export(etcdutl, &args.point, path, &args.consent.accept, args.timeout())
+    Ok(etcdutl)
 }
 
 /// Returns whether a host is reachable but refuses connections on the etcd and API server ports.

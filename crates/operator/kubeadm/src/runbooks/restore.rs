@@ -1,20 +1,29 @@
 //! `cluster-restore`: the shared restore, on a host whose member and clients are static pods.
 //!
-//! A pod is stopped by moving its manifest to `manifests-stopped/TIME`. The directory of a
-//! first attempt also has the encryption file, and a record that names the cluster to which these
-//! settings belong, so that an undo can put everything back.
+//! A pod is stopped by moving its manifest to `manifests-stopped/TIME`. Before that, the settings are
+//! saved in a directory next to it, which has the same name as the data that is set aside:
+//!
+//! | In `manifests-stopped/replaced-TIME` | Contents | Used by |
+//! | --- | --- | --- |
+//! | `*.yaml` | The old cluster's manifests and keys | An abort, and a restore of that data |
+//! | `restored/*.yaml` | Those of the restored cluster | A restore that resumes |
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use mainstay_restore::files::{format_now, none_if_not_found, write_atomically};
 use mainstay_restore::terminal::{print, print_line};
-use mainstay_restore::{Backup, LocalDeployment, MemberDir, RestoreRecord};
+use mainstay_restore::{
+    Backup, LocalDeployment, MemberDir, RestoreIntent, RestoreRecord, new_old_data_name,
+};
 
 use super::ClusterRestoreArgs;
+use super::from_archive::{self, OtherHosts};
 use super::host::{HostLayout, KUBERNETES_DIR, KUBERNETES_PODS, MANIFESTS_DIR, RunbookHost};
 use super::resources::ResourceArchive;
 use super::restore_plan::{self, RestorePlan};
@@ -23,6 +32,8 @@ use crate::files::ENCRYPTION_CONFIG_COPY;
 /// Has one subdirectory per attempt. It shares a file system with the manifests directory, so moving
 /// a manifest between the two is atomic.
 pub(super) const STOPPED_MANIFESTS_DIR: &str = "/etc/kubernetes/manifests-stopped";
+/// The subdirectory of the saved settings that has those of the restored cluster.
+pub(super) const RESTORED_SETTINGS_DIR: &str = "restored";
 const ENCRYPTION_FILE: &str = "/etc/kubernetes/encryption/config.yaml";
 /// Containers that must exit before the data is moved, in the order of OpenShift's runbook.
 const CONTAINERS: [&str; 6] = [
@@ -35,78 +46,113 @@ const CONTAINERS: [&str; 6] = [
 ];
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Restores a snapshot file, or the newest backup in a directory.
-pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs, backup: &Path) -> Result<()> {
-    let prepare = || {
-        let (snapshot, mut plan) = restore_plan::plan_restore(host, args, Some(backup))?;
-        let snapshot = snapshot.context("the backup has no snapshot")?;
-        let inspect = |_: &Path| Backup::inspect(&snapshot, &args.consent.accept);
-        let prepared = plan.restore.prepare(args.bump_revision, inspect)?;
-        plan.choose_encryption(&snapshot)?;
-        plan.restore.check_other_members_stopped(Some(&prepared.backup))?;
-        plan.restore.confirm("All writes since the backup are lost. Restore it?")?;
-        Ok((plan, prepared))
+/// Restores a backup, or aborts the unfinished restore.
+pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs) -> Result<()> {
+    let mut consent = args.consent.clone();
+    // OpenShift's runbook restores a directory with no flags, and its tests have no terminal.
+    consent.yes |= args.backup.as_deref().is_some_and(restore_plan::is_backup_dir)
+        && !std::io::stdin().is_terminal();
+
+    let plan = if args.abort {
+        restore_plan::plan_abort(host, args, &consent)
+    } else {
+        restore_plan::plan_restore(host, args, &consent)
     };
-    let (RestorePlan { restore, mut pods }, prepared) =
-        prepare().map_err(add_nothing_changed_note)?;
-    restore.switch(&prepared, &mut pods)?;
-
-    if prepared.backup.facts.members.len() > 1 {
-        let page = if host.has_operator_revisions() { "operator" } else { "kubeadm" };
-        print_line(format_args!(
-            "The cluster has one member now. To add the others, see docs/kubernetes/{page}.md."
-        ));
-    }
-    Ok(())
-}
-
-/// Returns to the data and the manifests from before the last restore.
-pub(super) fn undo(host: &RunbookHost, args: &ClusterRestoreArgs) -> Result<()> {
     let RestorePlan { restore, mut pods } =
-        restore_plan::plan_undo(host, args).map_err(add_nothing_changed_note)?;
-    restore.undo(args.undo.undo.flatten(), &mut pods)
+        plan.map_err(|error| anyhow!("{error:#}\nnothing was changed"))?;
+    let result = restore.run(&mut pods);
+    result.map_err(|error| match &pods.other_hosts {
+        Some(other_hosts) => other_hosts.add_restart_hint(error),
+        None => error,
+    })
 }
 
-/// Sets a stopped member's data aside, where `--undo=CLUSTER` finds it.
+/// Sets a stopped member's data aside.
 pub(super) fn set_data_aside(data_dir: &Path) -> Result<()> {
     let dir = MemberDir::new(data_dir);
     dir.check_unused().context("stop the member first")?;
-    match dir.set_member_aside()? {
-        Some(path) => print_line(format_args!("The old data is in {}.", path.display())),
+    match dir.set_member_aside(&new_old_data_name())? {
+        Some(old_data) => {
+            print_line(format_args!("The old data is in {}.", old_data.path().display()));
+        }
         None => print_line(format_args!("{} has no member.", data_dir.display())),
     }
     Ok(())
 }
 
-/// Appends a note to `error` saying that the host was not changed.
-pub(super) fn add_nothing_changed_note(error: anyhow::Error) -> anyhow::Error {
-    anyhow!("{error:#}\nnothing was stopped and nothing was changed")
-}
-
 /// The static pods of this host, and what they are started with.
 pub(super) struct StaticPods<'a> {
     pub(super) host: &'a RunbookHost,
+    pub(super) args: &'a ClusterRestoreArgs,
     pub(super) layout: HostLayout,
-    /// How long to wait for each container to stop.
-    pub(super) timeout: Duration,
     /// The manifests to start, by pod name.
     pub(super) manifests: BTreeMap<&'static str, String>,
     /// The keys of the Secrets, if they are to be replaced.
     pub(super) encryption_file: Option<Vec<u8>>,
+    /// Whether those manifests and keys belong to the backup.
+    pub(super) has_settings_of_backup: bool,
     /// The backup's static pod resources, if it has any.
     pub(super) resources: Option<ResourceArchive>,
+    /// The rest of the control plane, if the restore takes care of it.
+    pub(super) other_hosts: Option<OtherHosts>,
+    /// Whether the backup is known to list only one member.
+    pub(super) has_one_member: bool,
 }
 
 impl LocalDeployment for StaticPods<'_> {
+    fn format_command(&self) -> String {
+        self.args.format_command()
+    }
+
+    fn build_export(&self, url: &str) -> Result<Command> {
+        from_archive::build_export(self.host, url, &self.manifests["etcd"])
+    }
+
+    fn review(&mut self, backup: &Backup) -> Result<()> {
+        self.has_one_member = backup.facts.members.len() == 1;
+        if !self.has_settings_of_backup {
+            restore_plan::choose_encryption(self, &backup.path)?;
+        }
+        if self.can_stop_other_members() {
+            let etcd_manifest = &self.manifests["etcd"];
+            self.other_hosts = Some(OtherHosts::find(self.host, self.args, etcd_manifest, backup)?);
+        }
+        Ok(())
+    }
+
+    fn can_stop_other_members(&self) -> bool {
+        self.args.archive.is_some()
+    }
+
+    fn stop_other_members(&mut self) -> Result<()> {
+        let Some(other_hosts) = &mut self.other_hosts else { return Ok(()) };
+        self.host.defer_signals(|| other_hosts.stop(self.host, self.args.timeout()))
+    }
+
     fn save_settings(&mut self, record: &RestoreRecord) -> Result<()> {
-        let dir = self.create_attempt_dir(&record.started_at)?;
+        let dir = self.create_attempt_dir(&record.old_data_name)?;
         for pod in KUBERNETES_PODS.into_iter().chain(["etcd"]) {
-            if let Some(yaml) = restore_plan::read_current_manifest(self.host, self.layout, pod)? {
+            if let Some(yaml) = restore_plan::read_old_manifest(self.host, self.layout, pod)? {
                 replace_file(&dir.join(self.layout.manifest_file_name(pod)), yaml.as_bytes())?;
             }
         }
+
+        let restored_dir = dir.join(RESTORED_SETTINGS_DIR);
+        fs::create_dir_all(&restored_dir).with_context(|| restored_dir.display().to_string())?;
+        for (pod, yaml) in &self.manifests {
+            replace_file(&restored_dir.join(self.layout.manifest_file_name(pod)), yaml.as_bytes())?;
+        }
+        if let Some(keys) = &self.encryption_file {
+            replace_file(&restored_dir.join(ENCRYPTION_CONFIG_COPY), keys)?;
+        }
         self.copy_encryption_file(&dir)?;
-        record.save(&dir)
+        Ok(mainstay_env_os::sync_directory(&dir)?)
+    }
+
+    fn resume_settings(&mut self, record: &RestoreRecord) -> Result<()> {
+        let dir = self.host.path(STOPPED_MANIFESTS_DIR).join(&record.old_data_name);
+        // The member's manifest may have been corrected since.
+        self.load_settings(&dir.join(RESTORED_SETTINGS_DIR), &KUBERNETES_PODS)
     }
 
     fn stop(&mut self) -> Result<()> {
@@ -126,7 +172,7 @@ impl LocalDeployment for StaticPods<'_> {
 
         for name in CONTAINERS {
             print_line(format_args!("Waiting for container {name} to stop"));
-            poll_until_ok(self.host, self.timeout, || {
+            poll_until_ok(self.host, self.args.timeout(), || {
                 let ids = self.host.find_containers(self.layout, name)?;
                 ensure!(ids.is_empty(), "container {name} ({}) is still running", ids.join(" "));
                 Ok(())
@@ -135,7 +181,7 @@ impl LocalDeployment for StaticPods<'_> {
         Ok(())
     }
 
-    fn start_member(&mut self, _needs_peers: bool) -> Result<()> {
+    fn start_member(&mut self, _may_wait: bool) -> Result<()> {
         self.start_pod("etcd")
     }
 
@@ -156,9 +202,50 @@ impl LocalDeployment for StaticPods<'_> {
         }
         Ok(())
     }
+
+    fn has_started_clients(&self) -> bool {
+        let is_installed =
+            |pod| self.host.path(MANIFESTS_DIR).join(self.layout.manifest_file_name(pod)).exists();
+        self.manifests.keys().copied().all(is_installed)
+    }
+
+    fn finish(&mut self, intent: RestoreIntent) -> Result<()> {
+        if intent == RestoreIntent::Abort {
+            return Ok(());
+        }
+        if self.args.archive.is_some() {
+            let other_hosts = self.other_hosts.take();
+            return from_archive::rejoin(
+                self.host,
+                self.args,
+                &self.manifests["etcd"],
+                other_hosts,
+            );
+        }
+
+        if !self.has_one_member {
+            let page = if self.host.has_operator_revisions() { "operator" } else { "kubeadm" };
+            print_line(format_args!(
+                "The cluster has one member now. To add others, see docs/kubernetes/{page}.md. Do \
+                 not start them with their old data."
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl StaticPods<'_> {
+    /// Takes the keys, and the manifests of `pods`, from a directory of saved settings.
+    pub(super) fn load_settings(&mut self, dir: &Path, pods: &[&'static str]) -> Result<()> {
+        for pod in pods {
+            let path = dir.join(self.layout.manifest_file_name(pod));
+            self.manifests.extend(restore_plan::read_if_exists(&path)?.map(|yaml| (*pod, yaml)));
+        }
+        let keys = restore_plan::read_if_exists(&dir.join(ENCRYPTION_CONFIG_COPY))?;
+        self.encryption_file = keys.map(String::into_bytes);
+        Ok(())
+    }
+
     fn create_attempt_dir(&self, name: &str) -> Result<PathBuf> {
         let dir = self.host.path(STOPPED_MANIFESTS_DIR).join(name);
         fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;

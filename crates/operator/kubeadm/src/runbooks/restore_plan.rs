@@ -10,18 +10,22 @@ use mainstay_config::{ConfigOutcome, ConfigSources};
 use mainstay_env_os::OsDisk;
 use mainstay_restore::files::{list_dir, none_if_not_found};
 use mainstay_restore::terminal::print_line;
-use mainstay_restore::{LocalRestore, MemberInvocation, MemberSettings, RestoreRecord};
+use mainstay_restore::{
+    BackupSource, ConsentArgs, LocalRestore, MemberDir, MemberInvocation, MemberSettings,
+    RestoreProgress, RestoreRecord, split_old_data_path,
+};
 use mainstay_snapshot_file::scan_changes;
 use rustix::fs::Access;
 use serde_json::Value;
 
 use super::ClusterRestoreArgs;
+use super::from_archive;
 use super::host::{
     EtcdctlTarget, HostLayout, KUBERNETES_DIR, KUBERNETES_PODS, MANIFESTS_DIR, RESOURCES_DIR,
     RunbookHost,
 };
 use super::resources::ResourceArchive;
-use super::restore::{STOPPED_MANIFESTS_DIR, StaticPods};
+use super::restore::{RESTORED_SETTINGS_DIR, STOPPED_MANIFESTS_DIR, StaticPods};
 use crate::files::ENCRYPTION_CONFIG_COPY;
 use crate::keys::EncryptionStatus;
 use crate::kinds::{API_GROUP, Operand, SINGLETON_NAME};
@@ -31,29 +35,30 @@ use crate::{agent, kubeadm, manifest};
 const DEFAULT_DATA_DIR: &str = "/var/lib/etcd";
 const API_SERVER: &str = "kube-apiserver";
 
-/// The validated inputs of a restore or an undo.
+/// The validated inputs of a restore or an abort.
 pub(super) struct RestorePlan<'a> {
     pub(super) restore: LocalRestore<'a>,
     pub(super) pods: StaticPods<'a>,
 }
 
-/// Plans the restore of a file or directory, or else of an archive. Also returns the snapshot.
+/// Returns whether `path` is a directory with backups of `cluster-backup.sh`.
+pub(super) fn is_backup_dir(path: &Path) -> bool {
+    path.is_dir() && split_old_data_path(path).is_none()
+}
+
+/// Plans the restore of a file, a directory, old data or an archive.
 pub(super) fn plan_restore<'a>(
     host: &'a RunbookHost,
     args: &'a ClusterRestoreArgs,
-    backup: Option<&Path>,
-) -> Result<(Option<PathBuf>, RestorePlan<'a>)> {
+    consent: &'a ConsentArgs,
+) -> Result<RestorePlan<'a>> {
     let mut pods = open_host(host, args)?;
     let layout = pods.layout;
-    for pod in KUBERNETES_PODS {
-        pods.manifests.extend(read_current_manifest(host, layout, pod)?.map(|yaml| (pod, yaml)));
-    }
-
-    let mut snapshot = backup.map(Path::to_owned);
-    if let Some(dir) = backup.filter(|path| path.is_dir()) {
+    let mut backup_path = args.backup.clone();
+    if let Some(dir) = args.backup.as_deref().filter(|path| is_backup_dir(path)) {
         let (snapshot_path, archive_path) = find_newest_backup(dir)?;
         print_line(format_args!("The newest backup is {}", snapshot_path.display()));
-        snapshot = Some(snapshot_path);
+        backup_path = Some(snapshot_path);
         let archive_name = archive_path.display();
         let resources = ResourceArchive::read(&archive_path)
             .with_context(|| format!("{archive_name} is damaged"))?;
@@ -68,39 +73,44 @@ pub(super) fn plan_restore<'a>(
         _ => read_restore_pod(host, args, layout)?,
     };
     let settings = load_member_settings(host, &etcd_manifest)?;
+    let source = match backup_path {
+        Some(path) => BackupSource::from_path(&path, &settings.data_dir),
+        None => from_archive::choose_source(args, &etcd_manifest)?,
+    };
     pods.manifests.insert("etcd", etcd_manifest);
-    Ok((snapshot, RestorePlan::new(args, settings, pods)?))
+
+    // A host that has only joined a restored cluster has saved no settings.
+    if let BackupSource::OldData { name, .. } = &source
+        && let saved_dir = host.path(STOPPED_MANIFESTS_DIR).join(name)
+        && saved_dir.is_dir()
+    {
+        pods.load_settings(&saved_dir, &KUBERNETES_PODS)?;
+        pods.has_settings_of_backup = true;
+    }
+    RestorePlan::new(Some(source), settings, pods, consent)
 }
 
-/// Plans the return to the manifests and keys that were saved with the old data. Without any, as on a
-/// host that has only joined the restored cluster, the manifests stay.
-pub(super) fn plan_undo<'a>(
+/// Plans the return to the manifests from before the unfinished restore.
+pub(super) fn plan_abort<'a>(
     host: &'a RunbookHost,
     args: &'a ClusterRestoreArgs,
+    consent: &'a ConsentArgs,
 ) -> Result<RestorePlan<'a>> {
     let mut pods = open_host(host, args)?;
     let layout = pods.layout;
-    let saved_dir = find_saved_settings(host, args.undo.undo.flatten())?;
-    let read_saved_file = |name: &str| match &saved_dir {
-        Some(dir) => read_if_exists(&dir.join(name)),
-        None => Ok(None),
-    };
-    for pod in KUBERNETES_PODS.into_iter().chain(["etcd"]) {
-        let saved_yaml = read_saved_file(&layout.manifest_file_name(pod))?;
-        let yaml = saved_yaml.or(read_current_manifest(host, layout, pod)?);
-        pods.manifests.extend(yaml.map(|yaml| (pod, yaml)));
-    }
-    pods.encryption_file = read_saved_file(ENCRYPTION_CONFIG_COPY)?.map(String::into_bytes);
+    let etcd_manifest = read_old_manifest(host, layout, "etcd")?;
+    pods.manifests.extend(etcd_manifest.clone().map(|yaml| ("etcd", yaml)));
 
-    let etcd_manifest = pods.manifests.get("etcd").context("put etcd's manifest back first")?;
     // OpenShift's own pod computes its flags, but has the same ports and data as the restore pod.
-    let settings = load_member_settings(host, etcd_manifest)
-        .or_else(|_| load_member_settings(host, &read_restore_pod(host, args, layout)?))?;
-    RestorePlan::new(args, settings, pods)
+    let settings = match etcd_manifest.map(|yaml| load_member_settings(host, &yaml)) {
+        Some(Ok(settings)) => settings,
+        _ => load_member_settings(host, &read_restore_pod(host, args, layout)?)?,
+    };
+    RestorePlan::new(None, settings, pods, consent)
 }
 
 /// Checks that this is a control plane host whose pods can be stopped.
-fn open_host<'a>(host: &'a RunbookHost, args: &ClusterRestoreArgs) -> Result<StaticPods<'a>> {
+fn open_host<'a>(host: &'a RunbookHost, args: &'a ClusterRestoreArgs) -> Result<StaticPods<'a>> {
     host.require_root("static pods are stopped and data is moved")?;
     let manifests_dir = host.path(MANIFESTS_DIR);
     let name = manifests_dir.display();
@@ -115,23 +125,32 @@ fn open_host<'a>(host: &'a RunbookHost, args: &ClusterRestoreArgs) -> Result<Sta
     // Test crictl now, so that it does not fail after the pods have stopped.
     host.find_containers(layout, "etcd")
         .context("cannot wait for containers (set CRICTL to the path of crictl)")?;
+
+    let mut manifests = BTreeMap::new();
+    for pod in KUBERNETES_PODS {
+        manifests.extend(read_current_manifest(host, layout, pod)?.map(|yaml| (pod, yaml)));
+    }
     Ok(StaticPods {
         host,
+        args,
         layout,
-        timeout: args.timeout(),
-        manifests: BTreeMap::new(),
+        manifests,
         encryption_file: None,
+        has_settings_of_backup: false,
         resources: None,
+        other_hosts: None,
+        has_one_member: false,
     })
 }
 
 impl<'a> RestorePlan<'a> {
     fn new(
-        args: &'a ClusterRestoreArgs,
+        source: Option<BackupSource>,
         settings: MemberSettings,
         pods: StaticPods<'a>,
+        consent: &'a ConsentArgs,
     ) -> Result<RestorePlan<'a>> {
-        let StaticPods { host, layout, .. } = pods;
+        let StaticPods { host, args, layout, .. } = pods;
         // The runbooks move the whole data directory away.
         let data_dir = settings.data_dir.path();
         fs::create_dir_all(data_dir).with_context(|| data_dir.display().to_string())?;
@@ -151,62 +170,61 @@ impl<'a> RestorePlan<'a> {
         target.check_tls_files_readable()?;
         let [_, cert, key] = target.tls;
         let restore = LocalRestore {
+            source,
+            recorded_dirs: list_recorded_dirs(host, layout, &settings.data_dir)?,
             settings,
             current_dir,
             record_dir: host.path(STOPPED_MANIFESTS_DIR),
             endpoint: args.endpoint.clone(),
             cert_and_key: cert.zip(key),
-            consent: &args.consent,
+            bump_revision: args.bump_revision,
+            consent,
             timeout: args.timeout(),
-            undo_command: "cluster-restore.sh --undo".to_owned(),
         };
         Ok(RestorePlan { restore, pods })
     }
+}
 
-    /// Gives the API server the keys that the operator used when `snapshot` was saved, unless the
-    /// backup has its own manifests and keys.
-    pub(super) fn choose_encryption(&mut self, snapshot: &Path) -> Result<()> {
-        let pods = &mut self.pods;
-        let Some(yaml) = pods.manifests.get_mut(API_SERVER) else { return Ok(()) };
-        if pods.resources.is_some() || kubeadm::check_encryption_flag(yaml).is_err() {
-            return Ok(());
-        }
-
-        let object_key = format!("/registry/{API_GROUP}/kubeapiservers/{SINGLETON_NAME}");
-        let mut object_json = None;
-        let mut has_encrypted_values = false;
-        scan_changes(&OsDisk, snapshot, |key, value| {
-            has_encrypted_values |= value.is_some_and(|value| value.starts_with(b"k8s:enc:"));
-            if key == object_key.as_bytes() {
-                object_json = value.map(<[u8]>::to_vec);
-            }
-            ControlFlow::Continue(())
-        })?;
-        let object =
-            object_json.map(|json| serde_json::from_slice::<Operand>(&json)).transpose()?;
-        let status = object.and_then(|object| object.status.encryption);
-        let encryption = EncryptionStatus::from_status(status.as_ref())?;
-
-        if !encryption.keyring.providers.is_empty() {
-            match encryption.render_file(&pods.host.path(KUBERNETES_DIR).join("pki/sa.key")) {
-                Ok(file) => {
-                    pods.encryption_file = Some(file.text.into_bytes());
-                    *yaml = agent::with_encryption_flags(yaml);
-                }
-                Err(error) if has_encrypted_values => {
-                    return Err(error).context("the Secrets need the backup's pki/sa.key");
-                }
-                Err(_) => {}
-            }
-        } else if !has_encrypted_values && pods.host.has_operator_revisions() {
-            // The backup predates the encryption. If this API server kept its newer keys, neither the
-            // operator nor the other API servers could read what it writes.
-            for (name, _) in kubeadm::ENCRYPTION_FLAGS {
-                *yaml = manifest::without_flag(yaml, name);
-            }
-        }
-        Ok(())
+/// Gives the API server the keys that the operator used when `snapshot` was saved.
+pub(super) fn choose_encryption(pods: &mut StaticPods<'_>, snapshot: &Path) -> Result<()> {
+    let Some(yaml) = pods.manifests.get_mut(API_SERVER) else { return Ok(()) };
+    if kubeadm::check_encryption_flag(yaml).is_err() {
+        return Ok(());
     }
+
+    let object_key = format!("/registry/{API_GROUP}/kubeapiservers/{SINGLETON_NAME}");
+    let mut object_json = None;
+    let mut has_encrypted_values = false;
+    scan_changes(&OsDisk, snapshot, |key, value| {
+        has_encrypted_values |= value.is_some_and(|value| value.starts_with(b"k8s:enc:"));
+        if key == object_key.as_bytes() {
+            object_json = value.map(<[u8]>::to_vec);
+        }
+        ControlFlow::Continue(())
+    })?;
+    let object = object_json.map(|json| serde_json::from_slice::<Operand>(&json)).transpose()?;
+    let status = object.and_then(|object| object.status.encryption);
+    let encryption = EncryptionStatus::from_status(status.as_ref())?;
+
+    if !encryption.keyring.providers.is_empty() {
+        match encryption.render_file(&pods.host.path(KUBERNETES_DIR).join("pki/sa.key")) {
+            Ok(file) => {
+                pods.encryption_file = Some(file.text.into_bytes());
+                *yaml = agent::with_encryption_flags(yaml);
+            }
+            Err(error) if has_encrypted_values => {
+                return Err(error).context("the Secrets need the backup's pki/sa.key");
+            }
+            Err(_) => {}
+        }
+    } else if !has_encrypted_values && pods.host.has_operator_revisions() {
+        // The backup predates the encryption. If this API server kept its newer keys, neither the
+        // operator nor the other API servers could read what it writes.
+        for (name, _) in kubeadm::ENCRYPTION_FLAGS {
+            *yaml = manifest::without_flag(yaml, name);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the snapshot and the resource archive of the newest backup in `dir` or its subdirectories.
@@ -248,39 +266,76 @@ fn use_resources(pods: &mut StaticPods<'_>, resources: ResourceArchive) -> Resul
     // The operator stores a copy of the encryption file next to the API server's manifest.
     let encryption_file = resources.find_files(API_SERVER, ENCRYPTION_CONFIG_COPY).pop();
     pods.encryption_file = encryption_file.map(|file| file.bytes.clone());
+    pods.has_settings_of_backup = true;
     pods.resources = Some(resources);
     Ok(())
 }
 
-/// Returns the directory with the latest settings of the cluster `requested_id`, or else of the one
-/// that the last restore has replaced.
-fn find_saved_settings(host: &RunbookHost, requested_id: Option<u64>) -> Result<Option<PathBuf>> {
+/// Returns the record of the unfinished restore, and the directory of its saved settings.
+fn find_unfinished_restore(host: &RunbookHost) -> Result<Option<(RestoreRecord, PathBuf)>> {
     let stopped_dir = host.path(STOPPED_MANIFESTS_DIR);
-    let last_record = RestoreRecord::load(&stopped_dir)?;
-    let target_id = requested_id.or(last_record.and_then(|record| record.old_cluster_id));
-    for (_, dir) in list_dir(&stopped_dir).into_iter().rev().filter(|(_, path)| path.is_dir()) {
-        if RestoreRecord::load(&dir)?.is_some_and(|record| record.old_cluster_id == target_id) {
-            return Ok(Some(dir));
-        }
+    let Some(record) = RestoreRecord::load(&stopped_dir)? else { return Ok(None) };
+    let saved_dir = stopped_dir.join(&record.old_data_name);
+    Ok(Some((record, saved_dir)))
+}
+
+/// Returns the data directories of the old and the restored member of the unfinished restore. Where
+/// the saved settings name none, that is `default_dir`.
+fn list_recorded_dirs(
+    host: &RunbookHost,
+    layout: HostLayout,
+    default_dir: &MemberDir,
+) -> Result<Vec<MemberDir>> {
+    let Some((_, saved_dir)) = find_unfinished_restore(host)? else {
+        return Ok(vec![default_dir.clone()]);
+    };
+    let mut data_dirs = Vec::new();
+    for dir in [saved_dir.clone(), saved_dir.join(RESTORED_SETTINGS_DIR)] {
+        let data_dir = read_saved_data_dir(host, layout, &dir)?;
+        data_dirs.push(data_dir.unwrap_or_else(|| default_dir.clone()));
     }
-    Ok(None)
+    data_dirs.dedup();
+    Ok(data_dirs)
+}
+
+fn read_saved_data_dir(
+    host: &RunbookHost,
+    layout: HostLayout,
+    saved_dir: &Path,
+) -> Result<Option<MemberDir>> {
+    let yaml = read_if_exists(&saved_dir.join(layout.manifest_file_name("etcd")))?;
+    Ok(yaml.and_then(|yaml| Some(load_member_settings(host, &yaml).ok()?.data_dir)))
 }
 
 /// Reads the installed manifest of `pod`, or else the one that an unfinished restore has stopped.
-pub(super) fn read_current_manifest(
+fn read_current_manifest(
     host: &RunbookHost,
     layout: HostLayout,
     pod: &str,
 ) -> Result<Option<String>> {
     let name = layout.manifest_file_name(pod);
     let installed_yaml = read_if_exists(&host.path(MANIFESTS_DIR).join(&name))?;
-    let stopped_dir = host.path(STOPPED_MANIFESTS_DIR);
-    match RestoreRecord::load(&stopped_dir)? {
-        Some(record) if installed_yaml.is_none() && !record.is_finished => {
-            read_if_exists(&stopped_dir.join(record.started_at).join(name))
-        }
+    match find_unfinished_restore(host)? {
+        Some((_, saved_dir)) if installed_yaml.is_none() => read_if_exists(&saved_dir.join(name)),
         _ => Ok(installed_yaml),
     }
+}
+
+/// Reads the manifest of `pod` that belongs to the data from before an unfinished restore, or else to
+/// the data in place. The installed one may be that of a restored member which has never run.
+pub(super) fn read_old_manifest(
+    host: &RunbookHost,
+    layout: HostLayout,
+    pod: &str,
+) -> Result<Option<String>> {
+    if let Some((record, saved_dir)) = find_unfinished_restore(host)?
+        && let Some(dir) =
+            read_saved_data_dir(host, layout, &saved_dir.join(RESTORED_SETTINGS_DIR))?
+        && record.observe(&dir)?.progress == RestoreProgress::Switching
+    {
+        return read_if_exists(&saved_dir.join(layout.manifest_file_name(pod)));
+    }
+    read_current_manifest(host, layout, pod)
 }
 
 /// Reads kubeadm's manifest for `pod`. With `prefer_revision`, the operator's newest healthy revision
@@ -322,7 +377,7 @@ fn read_restore_pod(
     yaml.with_context(|| format!("no manifest of the restore-etcd pod at {}", path.display()))
 }
 
-fn read_if_exists(path: &Path) -> Result<Option<String>> {
+pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>> {
     none_if_not_found(fs::read_to_string(path))
         .with_context(|| format!("{} cannot be read", path.display()))
 }

@@ -1,16 +1,17 @@
-//! The agent's requests that change the host. Each can be repeated, and none deletes data.
+//! The agent's requests that change the host. Each can be repeated, and only
+//! [`HostChange::DeleteOldData`] deletes a member that has run.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt as _, chown, lchown, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, fchown, lchown, symlink};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_env_os::sync_directory;
+use mainstay_env_os::{OpenDirectory, sync_directory};
 use mainstay_operator_plan::supervisor::SupervisorRequest;
-use mainstay_restore::StagedMember;
+use mainstay_restore::BackupSource;
 use mainstay_restore::files::none_if_not_found;
 use serde_json::Value;
 
@@ -24,7 +25,7 @@ use crate::cluster::protocol::{
 };
 use crate::cluster::settings::{DATA_DIR, HOST_DIR, SETTINGS_FILE, STATE_DIR, Variables};
 use crate::cluster::spec::{CLUSTER_FILE, VERSION};
-use crate::supervisor::request_path;
+use crate::supervisor::{InitialData, StageRequest, request_file_name};
 use crate::systemd_restore::SystemdUnit;
 
 /// Executes a change. `payload` has the contents of an upload.
@@ -34,26 +35,25 @@ pub(super) async fn execute(change: HostChange, payload: &mut impl Read) -> Resu
         HostChange::UploadBinary { path, len } => install_binary(&path, payload, len)?,
         HostChange::PrepareDisk => {
             MemberUser::prepare_data_dir()?;
-            replace_file(&data_dir().staged_backup_path(), io::empty(), 0, 0o600, None)?;
+            data_dir().create_upload()?.sync_all().context(DATA_DIR)?;
             data_dir().clear_staging()?;
         }
-        HostChange::UploadBackup { len } => {
-            let user = MemberUser::prepare_data_dir()?;
-            replace_file(&data_dir().staged_backup_path(), payload, len, 0o640, Some(user.gid))?;
-        }
+        HostChange::ClearStaging => data_dir().clear_staging()?,
+        HostChange::UploadBackup { len } => receive_backup(payload, len)?,
         HostChange::RunAsMember { bin_dir, variables, task } => {
             return run_as_member(&bin_dir, &variables, &task);
         }
-        HostChange::InstallStaged { cluster_id } => {
+        HostChange::InstallStaged { cluster_id, old_data_name } => {
             stop_unit()?;
-            let staged = StagedMember::read(&data_dir())?;
-            ensure!(staged.cluster_id == cluster_id, "the staged data has changed");
-            data_dir().install_member(data_dir().staged().path())?;
+            let is_unchanged = data_dir().staged().cluster_id() == Some(cluster_id);
+            ensure!(is_unchanged, "the staged data has changed");
+            data_dir().install_staged_member(&old_data_name)?;
         }
-        HostChange::PutBack { cluster_id } => {
+        HostChange::PutBack(record) => {
             stop_unit()?;
-            data_dir().put_back(cluster_id)?;
+            data_dir().put_back(&record)?;
         }
+        HostChange::DeleteOldData(name) => data_dir().delete_old_data(&name)?,
         HostChange::WriteUnit { unit, settings } => write_unit(&unit, settings)?,
         HostChange::SelectBinaries { bin_dir } => select_binaries(&bin_dir)?,
         HostChange::Restart => {
@@ -62,8 +62,8 @@ pub(super) async fn execute(change: HostChange, payload: &mut impl Read) -> Resu
             run_systemctl(&["restart", UNIT])?;
         }
         HostChange::Stop => stop_unit()?,
-        HostChange::SetAside => set_aside()?,
-        HostChange::Uninstall => uninstall()?,
+        HostChange::SetAside { old_data_name } => set_aside(&old_data_name)?,
+        HostChange::Uninstall { old_data_name } => uninstall(&old_data_name)?,
         HostChange::RequestJoin => request_join()?,
         HostChange::RemoveMember { address, id } => {
             root_client().remove_member(&address.client_url(), id).await?;
@@ -73,6 +73,20 @@ pub(super) async fn execute(change: HostChange, payload: &mut impl Read) -> Resu
         }
     }
     Ok(Value::Null)
+}
+
+fn receive_backup(payload: &mut impl Read, len: u64) -> Result<()> {
+    MemberUser::prepare_data_dir()?;
+    let mut receive = || {
+        let received_len = io::copy(&mut payload.take(len), &mut data_dir().create_upload()?)?;
+        ensure!(received_len == len, "the upload is incomplete");
+        Ok(())
+    };
+    receive().or_else(|error: anyhow::Error| {
+        // The file may have filled the disk.
+        data_dir().delete_upload()?;
+        Err(error.context(format!("cannot write {}", data_dir().upload_path().display())))
+    })
 }
 
 /// Installs a binary only if it runs here and is this release's. Upstream's have the same names.
@@ -137,18 +151,18 @@ fn stop_unit() -> Result<()> {
     Ok(())
 }
 
-fn set_aside() -> Result<()> {
+fn set_aside(old_data_name: &str) -> Result<()> {
     stop_unit()?;
-    data_dir().set_member_aside().map(drop)
+    data_dir().set_member_aside(old_data_name).map(drop)
 }
 
-fn uninstall() -> Result<()> {
+fn uninstall(old_data_name: &str) -> Result<()> {
     if SystemdUnit::query(UNIT)?.is_enabled() {
         run_systemctl(&["disable", UNIT])?;
     }
     none_if_not_found(fs::remove_file(UNIT_PATH))?;
     run_systemctl(&["daemon-reload"])?;
-    set_aside()?;
+    set_aside(old_data_name)?;
     data_dir().clear_staging()?;
 
     // Other files, such as an archive's keys, are the administrator's.
@@ -162,7 +176,8 @@ fn request_join() -> Result<()> {
     if data_dir().has_member()? {
         return Ok(());
     }
-    match File::create_new(request_path(&data_dir(), SupervisorRequest::Join)) {
+    let dir = data_dir().open()?;
+    match File::create_new(dir.entry(request_file_name(SupervisorRequest::Join))) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
         _ => Ok(()),
     }
@@ -170,11 +185,19 @@ fn request_join() -> Result<()> {
 
 fn run_as_member(bin_dir: &Path, variables: &Variables, task: &MemberTask) -> Result<Value> {
     let user = MemberUser::prepare_data_dir()?;
+    if let MemberTask::Stage(StageRequest { data: InitialData::Backup(source), .. }) = task
+        && let BackupSource::OldData { name, .. } = source
+    {
+        // An earlier version has left this directory to root.
+        let dir = data_dir().open()?;
+        lchown(dir.entry(name), Some(user.uid), Some(user.gid)).context(name.clone())?;
+    }
+
     let mut command = Command::new(bin_dir.join(OPERATOR));
     command.uid(user.uid).gid(user.gid).env_clear().env("HOME", STATE_DIR).envs(variables);
     let output =
         run_command(command.args(["cluster", "member-task", &serde_json::to_string(task)?]));
-    none_if_not_found(fs::remove_file(data_dir().staged_backup_path()))?;
+    data_dir().delete_upload()?;
 
     match serde_json::from_str(&output?)? {
         AgentResponse::Done(value) => Ok(value),
@@ -204,10 +227,17 @@ impl MemberUser {
     /// Creates the data directory as the first start of the unit would, and returns its owner.
     fn prepare_data_dir() -> Result<MemberUser> {
         let user = MemberUser::find_or_create()?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(DATA_DIR).context(DATA_DIR)?;
-        chown(STATE_DIR, Some(user.uid), Some(user.gid)).context(STATE_DIR)?;
-        lchown(DATA_DIR, Some(user.uid), Some(user.gid)).context(DATA_DIR)?;
-        sync_directory(Path::new(STATE_DIR))?;
+        let create = |path: &Path| fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+        let prepare = || {
+            create(Path::new(STATE_DIR))?;
+            let state_dir = OpenDirectory::open(Path::new(STATE_DIR))?;
+            fchown(state_dir.as_file(), Some(user.uid), Some(user.gid))?;
+            let data_path = state_dir.entry(Path::new(DATA_DIR).file_name().unwrap_or_default());
+            create(&data_path)?;
+            lchown(data_path, Some(user.uid), Some(user.gid))?;
+            sync_directory(state_dir.path())
+        };
+        prepare().context(DATA_DIR)?;
         Ok(user)
     }
 }

@@ -1,5 +1,6 @@
 //! The agent's requests that only read.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
@@ -57,7 +58,7 @@ pub(super) async fn inspect_host(
     if let Some(member) = member.as_mut().filter(|_| supervisor.is_some()) {
         query_member(address, member).await;
         if should_read_log && !member.is_serving {
-            member.log_end = read_log_end();
+            member.log_end = data_dir().read_log_end();
         }
     }
 
@@ -71,7 +72,7 @@ pub(super) async fn inspect_host(
         disk_problem: if member.is_none() { find_disk_problem()? } else { None },
         supervisor,
         member,
-        set_aside: data_dir().list_set_aside(),
+        old_data: list_old_data(),
         has_address: address.ip().is_none_or(|ip| TcpListener::bind((ip, 0)).is_ok()),
         free_bytes: data_dir().free_bytes(),
         db_bytes: fs::metadata(data_dir().db_path()).map_or(0, |metadata| metadata.len()),
@@ -140,10 +141,13 @@ fn convert_member(member: &pb::Member) -> ListedMember {
     ListedMember { id: member.id, host, is_learner: member.is_learner }
 }
 
-fn read_log_end() -> Option<(u64, u64)> {
-    let (snapshot, replay) = data_dir().read_log().ok()?;
-    let last_entry = replay.entries.last().map(|entry| (entry.term.0, entry.index.0));
-    Some(last_entry.unwrap_or((snapshot.term.0, snapshot.index.0)))
+fn list_old_data() -> BTreeMap<String, Option<u64>> {
+    let dir = data_dir();
+    let add_cluster_id = |name: String| {
+        let cluster_id = dir.old_data(&name).cluster_id();
+        (name, cluster_id)
+    };
+    dir.list_old_data().into_iter().map(add_cluster_id).collect()
 }
 
 fn find_disk_problem() -> Result<Option<String>> {

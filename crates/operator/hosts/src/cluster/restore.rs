@@ -1,0 +1,317 @@
+//! `cluster restore`: the [`RestoreTarget`] that is a cluster on several hosts.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use mainstay_cli::progress::start_spinner;
+use mainstay_operator_plan::cluster::{
+    ClusterStep, DataSource, HostAction, ReplacementPlan, plan_abort, plan_replacement,
+};
+use mainstay_restore::terminal::print_line;
+use mainstay_restore::{
+    ArchivePoint, Backup, BackupSource, DataFacts, MemberDir, RestoreIntent, RestoreObservation,
+    RestoreProgress, RestoreRecord, RestoreTarget, StagedMember, format_facts, is_old_data_name,
+    run_restore,
+};
+
+use super::protocol::HostChange;
+use super::run::{ClusterRun, RunArgs, RunScope};
+use super::settings::DATA_DIR;
+use super::{old_data, review, verify};
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// Snapshot file on this machine, the URL of an archive that the first host can read, or a name
+    /// from `cluster old-data list`.
+    #[arg(value_name = "FILE|URL|NAME", required_unless_present = "abort")]
+    source: Option<String>,
+    #[command(flatten)]
+    point: ArchivePoint,
+    /// Abandon an unfinished restore, and put the old cluster back as it was.
+    #[arg(long, conflicts_with_all = ["source", "to_time", "to_revision", "timeline"])]
+    abort: bool,
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+pub(super) fn run(args: &RestoreArgs) -> Result<()> {
+    let source = args.source.as_deref().map(|text| parse_source(text, &args.point)).transpose()?;
+    // A bad file is reported before any host is contacted.
+    let file = match &source {
+        Some(BackupSource::File(path)) => {
+            let _spinner = start_spinner("Checking the backup");
+            Some(Backup::inspect(path, &args.run.consent.accept)?)
+        }
+        _ => None,
+    };
+
+    ClusterRun::connect(&args.run, RunScope::WithDroppedHosts, |run| {
+        let mut target = ClusterTarget {
+            run,
+            source: source.as_ref(),
+            file,
+            first_host: None,
+            plan: ReplacementPlan::default(),
+        };
+        let result = run_restore(&mut target, source.as_ref(), &args.run.consent);
+        target.clear_staging();
+        result
+    })
+}
+
+fn parse_source(text: &str, point: &ArchivePoint) -> Result<BackupSource> {
+    if text.contains("://") {
+        return Ok(BackupSource::Archive { url: text.to_owned(), point: point.clone() });
+    }
+
+    ensure!(
+        *point == ArchivePoint::default(),
+        "--to-time, --to-revision and --timeline need the URL of an archive"
+    );
+    // The administrator may have copied the path from a host.
+    let name = text.strip_prefix(DATA_DIR).unwrap_or(text).trim_matches('/');
+    if is_old_data_name(name) && !Path::new(text).is_file() {
+        return Ok(BackupSource::OldData { data_dir: DATA_DIR.into(), name: name.to_owned() });
+    }
+    Ok(BackupSource::File(text.into()))
+}
+
+struct ClusterTarget<'a> {
+    run: ClusterRun<'a>,
+    source: Option<&'a BackupSource>,
+    /// The source, if it is a snapshot on this machine.
+    file: Option<Backup>,
+    /// The host that stages the backup, and starts the restored cluster.
+    first_host: Option<String>,
+    /// The steps after the question.
+    plan: ReplacementPlan,
+}
+
+impl RestoreTarget for ClusterTarget<'_> {
+    const NO_CHANGE_NOTE: &'static str = "no member was stopped, and no data was changed";
+
+    fn record_dir(&self) -> &Path {
+        self.run.output.root()
+    }
+
+    fn format_command(&self, argument: &str) -> String {
+        self.run.args.format_command("restore", argument)
+    }
+
+    fn format_list_command(&self) -> String {
+        self.run.args.format_command("old-data list", "")
+    }
+
+    fn observe(&mut self, record: Option<&RestoreRecord>) -> Result<RestoreObservation> {
+        let mut observed = self.run.executor.fleet.observe_restore(record)?;
+        // The hosts may have changed while the question was open.
+        self.update_plan();
+
+        if let Some(record) = record.filter(|_| observed.progress == RestoreProgress::Served) {
+            let fleet = &mut self.run.executor.fleet;
+            let survey = fleet.compare();
+            observed.is_in_use = survey.hosts.iter().all(|host| survey.is_serving(&host.name))
+                && fleet.read_current_facts()?.is_none_or(|facts| facts.revision > record.revision);
+        }
+        Ok(observed)
+    }
+
+    fn review(&mut self, intent: RestoreIntent, record: Option<&RestoreRecord>) -> Result<()> {
+        let fleet = &mut self.run.executor.fleet;
+        match intent {
+            RestoreIntent::Restore => {
+                let current_facts = fleet.read_current_facts()?;
+                self.review_backup(current_facts.as_ref())
+            }
+            RestoreIntent::Retry => {
+                let old_facts = fleet.read_old_facts(record)?;
+                self.review_backup(old_facts.as_ref())
+            }
+            RestoreIntent::Resume => {
+                fleet.replaceable_hosts.clear();
+                print_line(format_facts(&[("Current", fleet.read_current_facts()?.as_ref())]));
+                self.run.check_cluster_file()
+            }
+            RestoreIntent::Abort => {
+                let old_facts = fleet.read_old_facts(record)?;
+                self.update_plan();
+                self.run.print_plan(&self.plan.list_steps());
+                print_line(format_facts(&[("Old data", old_facts.as_ref())]));
+                for address in self.run.executor.fleet.absent_hosts.keys() {
+                    print_line(format_args!(
+                        "Warning: {address} was not checked. If it has served the restored data, \
+                         restart all clients that watch keys."
+                    ));
+                }
+                self.run.executor.check_absent_hosts_are_down()
+            }
+        }
+    }
+
+    fn put_back(&mut self, record: &RestoreRecord) -> Result<()> {
+        self.run.executor.record = Some(record.clone());
+        self.execute(|plan| &plan.put_back)
+    }
+
+    fn staged_member(&self) -> Result<&StagedMember> {
+        self.run.executor.staged.as_ref().context("nothing was staged")
+    }
+
+    fn prepare_record(&mut self, record: &RestoreRecord) -> Result<()> {
+        self.run.executor.old_data_name.clone_from(&record.old_data_name);
+        // New certificates are saved before any host gets them.
+        self.run.output.write()
+    }
+
+    fn stop(&mut self) -> Result<()> {
+        self.execute(|plan| &plan.stop)
+    }
+
+    fn switch(&mut self, _record: &RestoreRecord) -> Result<()> {
+        self.execute(|plan| &plan.switch)
+    }
+
+    fn start(&mut self, intent: RestoreIntent, record: &RestoreRecord) -> Result<()> {
+        self.run.output.write()?;
+        self.execute(|plan| &plan.start)?;
+        if intent == RestoreIntent::Abort {
+            return Ok(());
+        }
+        self.run.finish_applying(record.cluster_id)
+    }
+
+    fn report(&mut self, intent: RestoreIntent) -> Result<()> {
+        if intent != RestoreIntent::Abort {
+            return verify::check_archive(&mut self.run.executor.fleet);
+        }
+
+        let survey = self.run.survey_after_election()?;
+        ensure!(
+            survey.witness().is_some(),
+            "the old data is back, but its cluster has no quorum. `{}` says what it needs",
+            self.run.args.format_command("apply", "")
+        );
+        let facts = self.run.executor.fleet.read_current_facts()?;
+        let summary = facts.map_or("its data".to_owned(), |facts| facts.summarize());
+        print_line(format_args!("\nThe old cluster is back, and serves {summary}"));
+        Ok(())
+    }
+
+    fn find_old_data(&self, record: &RestoreRecord) -> Option<String> {
+        let name = &record.old_data_name;
+        self.run.executor.fleet.has_old_data(name).then(|| name.clone())
+    }
+}
+
+impl ClusterTarget<'_> {
+    /// Stages and tries the backup on one host, and shows the plan and the facts.
+    fn review_backup(&mut self, current_facts: Option<&DataFacts>) -> Result<()> {
+        let source = self.source.context("no backup was requested")?;
+        self.run.check_cluster_file()?;
+        let fleet = &mut self.run.executor.fleet;
+        let mut warnings = Vec::new();
+        let mut known_facts = self.file.as_ref().map(|file| file.facts.clone());
+        let mut first_host = fleet.hosts[0].address.to_string();
+        if let BackupSource::OldData { name, .. } = source {
+            let copies = old_data::find_copies(fleet, name, self.run.args)?;
+            let (host, copy) = old_data::choose_copy(&copies).with_context(|| {
+                format!("no host can read both the log and the database of {name}")
+            })?;
+            warnings.extend(old_data::check_majority(&copies, copy));
+            known_facts.clone_from(&copy.facts);
+            first_host.clone_from(host);
+        }
+
+        fleet.check_network()?;
+        self.run.executor.check_absent_hosts_are_down()?;
+        let is_installed = self.run.executor.fleet.is_installed(&first_host);
+        self.first_host = Some(first_host.clone());
+        if self.run.args.consent.dry_run && !is_installed {
+            return self.review_without_trial(known_facts, current_facts);
+        }
+
+        let mut backup = self.stage(&first_host, current_facts)?;
+        backup.warnings.extend(warnings);
+        self.run.executor.fleet.survey(false)?;
+        self.update_plan();
+        self.run.print_plan(&self.plan.list_steps());
+        review::warn_about_absent_hosts(&self.run.executor.fleet);
+        backup.review(current_facts, &self.run.args.consent.accept)
+    }
+
+    /// Shows what is known without a trial, which would have to install files on the first host.
+    fn review_without_trial(
+        &mut self,
+        backup_facts: Option<DataFacts>,
+        current_facts: Option<&DataFacts>,
+    ) -> Result<()> {
+        self.update_plan();
+        self.run.print_plan(&self.plan.list_steps());
+        match (&self.file, backup_facts) {
+            (Some(file), _) => file.review(current_facts, &self.run.args.consent.accept)?,
+            (None, Some(facts)) => {
+                print_line(format_facts(&[("Backup", Some(&facts)), ("Current", current_facts)]));
+            }
+            (None, None) => print_line(format_facts(&[("Current", current_facts)])),
+        }
+        let host = self.first_host.as_deref().unwrap_or_default();
+        print_line(format_args!(
+            "Warning: the backup was not tried, because {host} lacks the binaries or certificates."
+        ));
+        Ok(())
+    }
+
+    /// Returns the backup as the first host has restored it.
+    fn stage(&mut self, host: &str, current_facts: Option<&DataFacts>) -> Result<Backup> {
+        let step = |action| ClusterStep { host: host.to_owned(), action };
+        let mut steps = vec![step(HostAction::Stage(DataSource::Backup))];
+        if !self.run.executor.fleet.is_installed(host) {
+            self.run.output.write()?;
+            steps.insert(0, step(HostAction::Install));
+        }
+        if !self.run.args.consent.dry_run {
+            self.run.executor.prepare_disks()?;
+        }
+
+        self.run.executor.backup = self.source.cloned();
+        self.run.executor.current_revision = current_facts.map_or(0, |facts| facts.revision);
+        self.run.execute_unnumbered(&steps)?;
+        let staged_backup = self.run.executor.staged_backup.take();
+        // The host's copy of a file has lost its name, which may have the time.
+        self.file.take().or(staged_backup).context("the backup was not staged")
+    }
+
+    fn update_plan(&mut self) {
+        let survey = self.run.executor.fleet.compare();
+        self.plan = match (self.source, &self.first_host) {
+            (None, _) => plan_abort(&survey),
+            (Some(_), Some(host)) => plan_replacement(&survey, host),
+            (Some(_), None) => ReplacementPlan::default(),
+        };
+        self.run.begin_plan(&self.plan.list_steps());
+    }
+
+    fn execute(&mut self, select: fn(&ReplacementPlan) -> &Vec<ClusterStep>) -> Result<()> {
+        self.run.execute_steps(select(&self.plan), true)
+    }
+
+    /// Frees the space of a backup that was staged in vain. The next restore removes any remains.
+    fn clear_staging(&mut self) {
+        let is_abort = self.source.is_none() && !self.run.args.consent.dry_run;
+        for host in &mut self.run.executor.fleet.hosts {
+            if is_abort || self.first_host.as_deref() == Some(host.address.as_str()) {
+                let _ = host.agent.change(HostChange::ClearStaging);
+            }
+        }
+    }
+}
+
+/// Returns where a host finds `source`, once a file has been uploaded.
+pub(super) fn locate_on_host(source: &BackupSource) -> BackupSource {
+    match source {
+        BackupSource::File(_) => {
+            BackupSource::File(MemberDir::new(Path::new(DATA_DIR)).upload_path())
+        }
+        other => other.clone(),
+    }
+}

@@ -1,0 +1,195 @@
+//! Data that was set aside in a directory `replaced-TIME`, which is a backup like any other.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use mainstay_apply::quota::Quota;
+use mainstay_apply::{StateMachine, StateMachineOptions};
+use mainstay_backend::BackendOptions;
+use mainstay_cli::table::format_table;
+use mainstay_env_os::{OpenDirectory, OsDisk};
+use mainstay_snapshot_file::{check_damage_marker, verify, verify_page_checksums};
+use mainstay_types::format_bytes;
+use mainstay_wal::{WalReplay, has_stale_entry_at_applied_index};
+use serde::{Deserialize, Serialize};
+
+use crate::files::{format_now, list_dir};
+use crate::{DataFacts, MemberDir, read_corrupt_members};
+
+const NAME_PREFIX: &str = "replaced-";
+/// A replay commits once this many bytes of rows are in memory.
+const PENDING_BYTES_MAX: u64 = 32 << 20;
+
+/// Returns a name for data that is set aside now. Later names sort after earlier ones.
+pub fn new_old_data_name() -> String {
+    format!("{NAME_PREFIX}{}", format_now())
+}
+
+/// Returns whether `name` could be a result of [`new_old_data_name`].
+pub fn is_old_data_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    name.starts_with(NAME_PREFIX) && name.chars().all(is_allowed)
+}
+
+/// One host's copy of data that was set aside.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OldData {
+    /// The name of its directory, which is the same on all hosts that set their data aside together.
+    pub name: String,
+    /// What its database contains, if that is readable. After a crash, its log has later writes.
+    pub facts: Option<DataFacts>,
+    /// The space that deleting it would free.
+    pub disk_bytes: u64,
+    /// The term and index of its last log entry, if the log is readable.
+    pub log_end: Option<(u64, u64)>,
+    /// Whether a CORRUPT alarm names this member.
+    pub is_corrupt: bool,
+}
+
+impl OldData {
+    /// Reads the copy `name` in a data directory. This reads the whole database.
+    pub fn read(data_dir: &MemberDir, name: &str) -> OldData {
+        let dir = data_dir.old_data(name);
+        let member_id = dir.read_wal_metadata().map_or(0, |owner| owner.member.0);
+        let corrupt_ids = read_corrupt_members(&dir.db_path()).unwrap_or_default();
+        OldData {
+            name: name.to_owned(),
+            facts: DataFacts::read_dir(&dir).ok(),
+            disk_bytes: measure_disk_bytes(dir.path()),
+            log_end: dir.read_log_end(),
+            is_corrupt: corrupt_ids.contains(&member_id),
+        }
+    }
+
+    /// Returns the cells of a table with the columns name, time, revision, keys and size.
+    fn to_cells(&self, label: &str) -> Vec<String> {
+        let [time, revision, key_count] = match &self.facts {
+            Some(facts) => {
+                [facts.format_time(), facts.revision.to_string(), facts.key_count.to_string()]
+            }
+            None => ["unreadable", "-", "-"].map(str::to_owned),
+        };
+        vec![label.to_owned(), time, revision, key_count, format_bytes(self.disk_bytes)]
+    }
+}
+
+/// Returns a table of old data, newest first. Each copy comes with the text that names it in a
+/// command, and with its hosts if there can be several.
+pub fn format_old_data(mut copies: Vec<(String, OldData, Option<String>)>) -> String {
+    copies.sort_by(|(_, left, _), (_, right, _)| right.name.cmp(&left.name));
+    let mut headers = vec!["NAME", "TIME", "REVISION", "KEYS", "SIZE"];
+    headers.extend(copies.iter().any(|(.., hosts)| hosts.is_some()).then_some("HOSTS"));
+    let to_row = |(label, copy, hosts): (String, OldData, Option<String>)| {
+        let mut cells = copy.to_cells(&label);
+        cells.extend(hosts);
+        cells
+    };
+    format_table(&headers, &Vec::from_iter(copies.into_iter().map(to_row)))
+}
+
+fn measure_disk_bytes(path: &Path) -> u64 {
+    let mut total_bytes = 0;
+    let mut pending_paths = vec![path.to_owned()];
+    while let Some(path) = pending_paths.pop() {
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+        total_bytes += metadata.blocks() * 512;
+        if metadata.is_dir() {
+            pending_paths.extend(list_dir(&path).into_iter().map(|(_, path)| path));
+        }
+    }
+    total_bytes
+}
+
+/// Writes a database with all of a former member's writes to `target`. The member is not changed.
+///
+/// Its own database lags behind its log, so the rest of the log is applied to the copy. As in a
+/// recovery, that includes entries not known to be committed, because another member may have
+/// committed them.
+pub(crate) fn export_db(member: &MemberDir, target: &Path) -> Result<()> {
+    member.check_unused()?;
+    let (snapshot, log) = member.read_log().with_context(|| {
+        format!(
+            "its log is unreadable. To restore only its database, which may lack the latest \
+             writes, restore the file {}",
+            member.db_path().display()
+        )
+    })?;
+
+    // The member may have stopped between receiving a database and moving it into place.
+    let received_db = member.layout().received_db(snapshot.index);
+    let disk = Arc::new(OsDisk) as _;
+    check_damage_marker(&disk, &member.db_path())?;
+    verify_page_checksums(&disk, &member.db_path())?;
+    copy_db(&member.db_path(), target)?;
+    let mut state_machine = open_db(target)?;
+    if state_machine.last_applied().0 < snapshot.index && received_db.exists() {
+        drop(state_machine);
+        copy_db(&received_db, target)?;
+        state_machine = open_db(target)?;
+    }
+
+    ensure!(
+        state_machine.last_applied().0 >= snapshot.index,
+        "its database is older than its log. See `etcdutl repair --data-dir {}`",
+        member.path().display()
+    );
+    apply_log(&mut state_machine, &log)
+}
+
+fn copy_db(source: &Path, target: &Path) -> Result<()> {
+    let copy = || {
+        // The copy goes to the member's user, who must not get root to read another file.
+        let snap_dir = OpenDirectory::open(&source.with_file_name(""))?;
+        let mut file = snap_dir.open_file(source.file_name().unwrap_or_default())?;
+        io::copy(&mut file, &mut File::create(target)?)
+    };
+    copy().with_context(|| format!("cannot copy {}", source.display()))?;
+    verify(&OsDisk, target)?;
+    Ok(())
+}
+
+fn open_db(path: &Path) -> Result<StateMachine> {
+    let options = StateMachineOptions {
+        // These two limits are the restored member's to enforce, and its members are replaced.
+        lease_ttl_min: 1,
+        learners_max: usize::MAX,
+        // The quota affects only responses. A NOSPACE alarm has its own entry.
+        quota: Quota::from_flag(-1),
+        persist_lease_checkpoints: false,
+        allow_auth: true,
+    };
+    let backend_options = BackendOptions { no_sync: true, checksums: None };
+    Ok(StateMachine::open(Arc::new(OsDisk), path, backend_options, options)?)
+}
+
+fn apply_log(state_machine: &mut StateMachine, log: &WalReplay) -> Result<()> {
+    let applied = state_machine.last_applied();
+    // The database is then from a later leader, which has replaced the rest of this log.
+    if has_stale_entry_at_applied_index(&log.entries, log.hard_state.commit, applied) {
+        return Ok(());
+    }
+
+    for entry in log.entries.iter().filter(|entry| entry.index > applied.0) {
+        let expected_index = state_machine.last_applied().0.0 + 1;
+        ensure!(entry.index.0 == expected_index, "its log lacks entry {expected_index}");
+        if let Some(batch) = state_machine.apply(entry, |_| false)?.batch {
+            state_machine.backend().append(batch);
+        }
+        if state_machine.backend().pending_bytes() >= PENDING_BYTES_MAX {
+            state_machine.backend().commit()?;
+        }
+    }
+    state_machine.backend().commit()?;
+    Ok(())
+}
+
+/// Splits the path of old data into its data directory and its name.
+pub fn split_old_data_path(path: &Path) -> Option<(MemberDir, String)> {
+    let path: PathBuf = std::path::absolute(path).ok()?.components().collect();
+    let name = path.file_name()?.to_str().filter(|name| is_old_data_name(name))?;
+    Some((MemberDir::new(path.parent()?), name.to_owned()))
+}

@@ -1,0 +1,223 @@
+//! Runs the steps that [`next_step`] chooses, and tells the administrator how to continue.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, anyhow};
+
+use crate::machine::{RestoreRefusal, RestoreRequest, RestoreState, RestoreStep, next_step};
+use crate::terminal::print_line;
+use crate::{
+    BackupSource, ConsentArgs, RestoreIntent, RestoreObservation, RestoreProgress, RestoreRecord,
+    Risk, StagedMember, crash,
+};
+
+/// The host or hosts whose data a restore replaces. Every method may be interrupted, and repeated by
+/// a later command.
+pub trait RestoreTarget {
+    /// What an error says if the command has not got past its question.
+    const NO_CHANGE_NOTE: &str;
+
+    /// Returns the directory of the [`RestoreRecord`].
+    fn record_dir(&self) -> &Path;
+
+    /// Returns the restore command for this target, with `argument` as its source.
+    fn format_command(&self, argument: &str) -> String;
+
+    /// Returns the command that lists this target's old data.
+    fn format_list_command(&self) -> String;
+
+    /// Compares the data directories with `record`.
+    fn observe(&mut self, record: Option<&RestoreRecord>) -> Result<RestoreObservation>;
+
+    /// Stages and tries the backup if `intent` needs it, prints the facts, and checks the risks. It
+    /// stops nothing, and changes no member's data.
+    fn review(&mut self, intent: RestoreIntent, record: Option<&RestoreRecord>) -> Result<()>;
+
+    /// Stops the restored member, and calls [`MemberDir::put_back`](crate::MemberDir::put_back),
+    /// first on the host of that member.
+    fn put_back(&mut self, record: &RestoreRecord) -> Result<()>;
+
+    /// Returns the member that [`RestoreTarget::review`] has staged.
+    fn staged_member(&self) -> Result<&StagedMember>;
+
+    /// Saves whatever else a later command needs, just before `record` is written.
+    fn prepare_record(&mut self, record: &RestoreRecord) -> Result<()>;
+
+    /// Stops all members.
+    fn stop(&mut self) -> Result<()>;
+
+    /// Sets the old data aside under the record's name, and then puts the staged member in place.
+    fn switch(&mut self, record: &RestoreRecord) -> Result<()>;
+
+    /// Starts the members and their clients. Except in an abort, waits until the members serve.
+    fn start(&mut self, intent: RestoreIntent, record: &RestoreRecord) -> Result<()>;
+
+    /// Does what must wait until the record is gone, and prints the result.
+    fn report(&mut self, intent: RestoreIntent) -> Result<()>;
+
+    /// Returns the source that names the data which `record` has set aside, if there is any.
+    fn find_old_data(&self, record: &RestoreRecord) -> Option<String>;
+}
+
+/// Restores `source`, or aborts the unfinished restore if there is none.
+pub fn run_restore<T: RestoreTarget>(
+    target: &mut T,
+    source: Option<&BackupSource>,
+    consent: &ConsentArgs,
+) -> Result<()> {
+    let record = RestoreRecord::load(target.record_dir())?;
+    let mut run = RestoreRun { target, source, consent, record, has_changed: false };
+    let result = run.execute_steps();
+    result.map_err(|error| run.add_advice(&error))
+}
+
+struct RestoreRun<'a, T> {
+    target: &'a mut T,
+    source: Option<&'a BackupSource>,
+    consent: &'a ConsentArgs,
+    /// The latest record, even after it has been deleted.
+    record: Option<RestoreRecord>,
+    /// Whether any member may have been stopped or started.
+    has_changed: bool,
+}
+
+impl<T: RestoreTarget> RestoreRun<'_, T> {
+    fn execute_steps(&mut self) -> Result<()> {
+        self.consent.check_can_ask()?;
+        let request = self.classify_request()?;
+        let mut observed = self.target.observe(self.record.as_ref())?;
+        let mut state = RestoreState::Requested;
+        while let Some((step, next_state)) = next_step(request, state, observed)? {
+            if self.consent.dry_run && !matches!(step, RestoreStep::Review(_)) {
+                print_line("This was a dry run, so nothing was changed.");
+                return Ok(());
+            }
+
+            self.execute(step)?;
+            crash::inject_after(step);
+            if matches!(step, RestoreStep::Confirm(_)) {
+                observed = self.target.observe(self.record.as_ref())?;
+            }
+            state = next_state;
+        }
+        Ok(())
+    }
+
+    fn classify_request(&self) -> Result<RestoreRequest> {
+        let Some(source) = self.source else { return Ok(RestoreRequest::Abort) };
+        let Some(record) = &self.record else { return Ok(RestoreRequest::OtherBackup) };
+        let backup_id = source.identify()?;
+        Ok(if backup_id == record.backup_id {
+            RestoreRequest::SameBackup
+        } else if backup_id == record.old_data_name {
+            RestoreRequest::ReplacedData
+        } else {
+            RestoreRequest::OtherBackup
+        })
+    }
+
+    fn execute(&mut self, step: RestoreStep) -> Result<()> {
+        let record = self.record.as_ref();
+        let expect_record = || record.expect("this step follows a record");
+        self.has_changed |=
+            matches!(step, RestoreStep::PutBack | RestoreStep::Record | RestoreStep::Start(_));
+        match step {
+            RestoreStep::Review(intent) => self.target.review(intent, record),
+            RestoreStep::Confirm(intent) => self.consent.confirm(format_question(intent)),
+            RestoreStep::PutBack => self.target.put_back(expect_record()),
+            RestoreStep::Record => self.write_record(),
+            RestoreStep::Stop => self.target.stop(),
+            RestoreStep::Switch => self.target.switch(expect_record()),
+            RestoreStep::Start(intent) => self.target.start(intent, expect_record()),
+            RestoreStep::DeleteRecord => RestoreRecord::delete(self.target.record_dir()),
+            RestoreStep::Report(intent) => {
+                self.target.report(intent)?;
+                if let Some(advice) = self.describe_way_back() {
+                    print_line(format_args!("\n{advice}"));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn write_record(&mut self) -> Result<()> {
+        let backup_id = self.source.context("no backup was requested")?.identify()?;
+        let record = RestoreRecord::new(backup_id, self.target.staged_member()?);
+        self.target.prepare_record(&record)?;
+        record.save(self.target.record_dir())?;
+        self.record = Some(record);
+        // This comes first, in case the process is killed.
+        print_line(format_args!(
+            "Restoring. If this is interrupted, run it again, or abandon it with: {}",
+            self.target.format_command("--abort")
+        ));
+        Ok(())
+    }
+
+    fn add_advice(&mut self, error: &anyhow::Error) -> anyhow::Error {
+        let advice = match error.downcast_ref::<RestoreRefusal>() {
+            Some(RestoreRefusal::NothingToAbort) => Some(format!(
+                "To go back after a finished restore, choose from `{}`, and run: {}",
+                self.target.format_list_command(),
+                self.target.format_command("NAME")
+            )),
+            Some(RestoreRefusal::TooLateToAbort | RestoreRefusal::AlreadyRestored) => {
+                self.describe_way_back()
+            }
+            Some(RestoreRefusal::DataIsMoving) => Some(self.describe_abort()),
+            _ if self.has_changed => self.advise_after_change(),
+            _ => Some(T::NO_CHANGE_NOTE.to_owned()),
+        };
+        match advice {
+            Some(advice) => anyhow!("{error:#}\n{advice}"),
+            None => anyhow!("{error:#}"),
+        }
+    }
+
+    fn advise_after_change(&mut self) -> Option<String> {
+        const RETRY_ADVICE: &str = "Fix the cause, and run this command again.";
+        if matches!(RestoreRecord::load(self.target.record_dir()), Ok(None)) {
+            return self.describe_way_back();
+        }
+
+        let alternative = match self.target.observe(self.record.as_ref()) {
+            Ok(observed) if observed.progress > RestoreProgress::Switching => {
+                self.describe_way_back()
+            }
+            Ok(observed) if !observed.has_old_data => None,
+            _ => self.source.map(|_| self.describe_abort()),
+        };
+        Some(alternative.map_or(RETRY_ADVICE.to_owned(), |text| format!("{RETRY_ADVICE}\n{text}")))
+    }
+
+    fn describe_abort(&self) -> String {
+        let command = self.target.format_command("--abort");
+        format!("To abandon the restore and put the old cluster back, run:\n  {command}")
+    }
+
+    fn describe_way_back(&self) -> Option<String> {
+        let source = self.target.find_old_data(self.record.as_ref()?)?;
+        let mut command = self.target.format_command(&source);
+        // The two clusters differ in either direction.
+        if self.consent.accept.contains(&Risk::OtherCluster) {
+            command.push_str(" --accept other-cluster");
+        }
+        Some(format!(
+            "The data from before the restore stays until you delete it. To go back to it, run:\n  \
+             {command}"
+        ))
+    }
+}
+
+fn format_question(intent: RestoreIntent) -> &'static str {
+    match intent {
+        RestoreIntent::Restore | RestoreIntent::Retry => {
+            "Clients will lose all writes since the backup. Restore it?"
+        }
+        RestoreIntent::Resume => {
+            "An interrupted restore has already started this cluster, which keeps its writes. \
+             Finish that restore?"
+        }
+        RestoreIntent::Abort => "Abandon the restore, and put this data back?",
+    }
+}
