@@ -341,8 +341,8 @@ impl ConnectionAdmission {
                 ready!(stall_timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
                 stall_timer = None;
                 self.incoming.borrow_mut().tick(cx);
-                if self.incoming.borrow().is_paused() {
-                    // The client cannot make progress while its socket is not read.
+                if self.incoming.borrow().is_paused() || client.budget().is_filled_by_requests() {
+                    // The client cannot make progress while its data is not read.
                     client.record_progress(MemoryAccount::Incoming, CLIENT_PROGRESS_BYTES_MIN);
                     client.record_progress(MemoryAccount::Untrusted, CLIENT_PROGRESS_BYTES_MIN);
                 }

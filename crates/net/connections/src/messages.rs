@@ -126,18 +126,31 @@ impl MessageReservation {
             MemoryAccount::Untrusted => self.poll_memory(length, cx),
             // The proxy copies a response into the frame that it sends to its client.
             MemoryAccount::Responses => self.poll_memory(2 * length, cx),
-            // A few bytes can complete hundreds of requests at once, which would all be copied.
-            _ if self.received_len > CLIENT_PROGRESS_BYTES_MIN
-                && admission.client().budget().is_filled_by_requests() =>
-            {
-                Poll::Ready(Err(reject_excess_call(admission.client())))
-            }
             _ => {
                 self.set_missing_len(length.saturating_sub(self.received_len));
-                self.stop_waiting();
-                Poll::Ready(Ok(()))
+                self.poll_room_for_request(cx).map(Ok)
             }
         }
+    }
+
+    /// Returns `Pending` for a large request while memory is full. Pausing the socket is not enough,
+    /// because the data that has already arrived can complete hundreds of requests, which would all
+    /// be copied.
+    fn poll_room_for_request(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Some(admission) = &self.admission
+            && self.received_len > CLIENT_PROGRESS_BYTES_MIN
+            && admission.client().budget().is_filled_by_requests()
+        {
+            // An empty reservation is granted as soon as that state ends.
+            let room = self.pending_reservation.get_or_insert_with(|| {
+                admission.waiting_messages.update(|count| count + 1);
+                admission.client().reserve(MemoryAccount::Incoming, 0)
+            });
+            drop(ready!(Pin::new(room).poll(cx)));
+            self.stop_waiting();
+        }
+        self.stop_waiting();
+        Poll::Ready(())
     }
 
     /// Waits until a message of up to `length` bytes may be read.
@@ -169,7 +182,12 @@ impl MessageReservation {
             if self.is_response && self.reservation.is_none() {
                 // Flow control lets this much of the response through while it waits.
                 let window_bytes = bytes.min(STREAM_WINDOW_BYTES as usize);
-                let window = client.try_reserve_urgent(MemoryAccount::Calls, window_bytes);
+                let window = if admission.waiting_messages.get() == 1 {
+                    // One response can always wait, even if the guarantee is less than a window.
+                    Some(client.force_reserve(MemoryAccount::Calls, window_bytes))
+                } else {
+                    client.try_reserve_urgent(MemoryAccount::Calls, window_bytes)
+                };
                 self.reservation = Some(window.ok_or_else(|| reject_excess_call(client))?);
             }
             return Poll::Pending;

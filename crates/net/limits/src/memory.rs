@@ -223,9 +223,15 @@ impl MemoryBudget {
         self.gauge.measured_bytes()
     }
 
-    /// Measures the memory use now, which takes microseconds.
+    /// Measures the memory use now, which takes microseconds unless memory is short.
     pub fn measure(&self) {
         self.gauge.measure();
+    }
+
+    /// Records that `bytes` have moved to a new buffer. No account grows, but the process does,
+    /// until the allocator has returned the old buffer to the kernel.
+    pub fn record_copy(&self, bytes: usize) {
+        self.gauge.record_unmeasured(bytes);
     }
 
     /// Returns the bytes that can be allocated before pressure begins.
@@ -425,8 +431,11 @@ impl MemoryBudget {
             // A follower must be able to receive any entry that its leader has accepted.
             MemoryAccount::Replication => account_bytes <= (self.limit() / 2).min(1 << 30),
             MemoryAccount::Untrusted if account_bytes > self.max_untrusted_bytes() => false,
-            // Connections are being closed, which ends this state without any request's help.
-            MemoryAccount::Requests if self.is_filled_by_requests() => false,
+            // The next tick ends this state without any request's help: it returns freed memory to
+            // the kernel, and closes connections if that is not enough.
+            MemoryAccount::Incoming | MemoryAccount::Requests if self.is_filled_by_requests() => {
+                false
+            }
             _ if self.is_guaranteed(account, bytes) => true,
             MemoryAccount::Requests => {
                 bytes.saturating_add(self.expected_bytes.load(Relaxed))

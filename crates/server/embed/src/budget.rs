@@ -69,11 +69,15 @@ impl MemoryMeter for ProcessMeter {
         self.memory.used_bytes() as usize
     }
 
+    fn purge(&self) {
+        (self.purge)();
+    }
+
     fn refresh(&self) -> usize {
         let limit = self.memory.refresh() as usize;
         // Memory that the allocator only keeps for reuse must not be mistaken for pressure.
         if self.used_bytes() > limit / 4 {
-            (self.purge)();
+            self.purge();
         }
         limit
     }

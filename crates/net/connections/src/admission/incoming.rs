@@ -209,6 +209,7 @@ impl IncomingData {
         self.partial_bytes += bytes;
         if self.memory.bytes() > 0 {
             self.memory.record_progress(bytes);
+            self.client.budget().record_copy(bytes);
         }
         self.update_memory();
     }

@@ -6,6 +6,7 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use http_body::Body as _;
+use mainstay_limits::memory::MemoryMeter;
 
 use super::*;
 use crate::MessageReservation;
@@ -19,8 +20,11 @@ const FRAME_BYTES: usize = 16 << 10;
 
 fn new_connections<const N: usize>() -> [Rc<ConnectionAdmission>; N] {
     let limits = mainstay_limits::ClientLimits::for_tests();
-    let budget = Arc::new(MemoryBudget::with_limit(limits, MEMORY_LIMIT_BYTES));
-    let control = Arc::new(AdmissionControl::new(budget, N, STALL_TIMEOUT));
+    connections_with_budget(MemoryBudget::with_limit(limits, MEMORY_LIMIT_BYTES))
+}
+
+fn connections_with_budget<const N: usize>(budget: MemoryBudget) -> [Rc<ConnectionAdmission>; N] {
+    let control = Arc::new(AdmissionControl::new(Arc::new(budget), N, STALL_TIMEOUT));
     std::array::from_fn(|_| Rc::new(ConnectionAdmission::new(&control, "")))
 }
 
@@ -194,8 +198,62 @@ fn large_request_is_not_completed_while_memory_is_full() {
     assert!(try_reserve_large_message(&mut message), "it is within the guaranteed memory");
 
     message.record_received_bytes(20 * FRAME_BYTES);
-    let result = message.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context());
+    assert!(message.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context()).is_pending());
+}
+
+#[test]
+fn proxy_holds_back_one_large_response_while_memory_is_full() {
+    let [backend, writer] = new_connections();
+    let _requests = writer.client.force_reserve(MemoryAccount::Requests, MEMORY_LIMIT_BYTES);
+    let [mut first, mut second] = [&backend; 2].map(MessageReservation::for_responses);
+    assert!(first.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context()).is_pending());
+
+    let result = second.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context());
     assert!(matches!(result, Poll::Ready(Err(_))));
+}
+
+/// Measures only memory that has been freed, which a refresh returns to the kernel.
+#[derive(Debug)]
+struct FreedMemoryMeter(Arc<AtomicUsize>);
+
+impl MemoryMeter for FreedMemoryMeter {
+    fn used_bytes(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Has no effect, as when another thread was preempted in the middle of its own purge.
+    fn purge(&self) {}
+
+    fn refresh(&self) -> usize {
+        self.0.store(0, Ordering::Relaxed);
+        MEMORY_LIMIT_BYTES
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_request_waits_until_freed_memory_is_returned_to_kernel() {
+    let freed_bytes = Arc::new(AtomicUsize::new(0));
+    let meter = Box::new(FreedMemoryMeter(Arc::clone(&freed_bytes)));
+    let limits = mainstay_limits::ClientLimits::for_tests();
+    let [connection] = connections_with_budget(MemoryBudget::new(limits, meter));
+    connection.mark_trusted();
+    let mut message = MessageReservation::new(&connection);
+    connection.record_request_data(64 * FRAME_BYTES, true);
+    assert!(is_readable(&connection));
+
+    // The call copies the frames out of h2's buffers, and the allocator keeps those.
+    freed_bytes.store(MEMORY_LIMIT_BYTES, Ordering::Relaxed);
+    message.record_received_bytes(64 * FRAME_BYTES);
+    let mut call = pin!(message.reserve(LARGE_MESSAGE_BYTES));
+    assert_eq!(call.as_mut().poll(&mut noop_context()), Poll::Pending);
+    assert!(!is_closed_as_stalled(&connection, || ()).await);
+
+    let budget = connection.client.budget();
+    assert_eq!(budget.waiter_count(MemoryAccount::Incoming), 1);
+    budget.tick();
+    assert_eq!(budget.waiter_count(MemoryAccount::Incoming), 0, "the tick wakes the call");
+    assert_eq!(call.await, Ok(()));
+    assert!(!connection.client.is_closed());
 }
 
 #[test]

@@ -9,8 +9,11 @@ pub trait MemoryMeter: std::fmt::Debug + Send + Sync {
     /// this, so it must take only microseconds.
     fn used_bytes(&self) -> usize;
 
-    /// Does the slow part of measuring, such as returning freed memory to the kernel. Returns the
-    /// current limit in bytes.
+    /// Returns freed memory to the kernel, which can take milliseconds. Threads that serve clients
+    /// call this only under pressure.
+    fn purge(&self);
+
+    /// Does the slow part of measuring, such as a regular purge. Returns the current limit in bytes.
     fn refresh(&self) -> usize;
 }
 
@@ -84,10 +87,16 @@ impl Gauge {
     }
 
     pub(super) fn measure(&self) {
-        if let Some(meter) = &self.meter {
-            self.unmeasured_bytes.store(0, Relaxed);
-            self.measured_bytes.store(meter.used_bytes(), SeqCst);
+        let Some(meter) = &self.meter else { return };
+        self.unmeasured_bytes.store(0, Relaxed);
+        let mut used_bytes = meter.used_bytes();
+        if used_bytes > self.level_bytes(Level::Pressure) {
+            // Between two refreshes, freed memory can add up to all that is left. No client must
+            // be refused or disconnected for it.
+            meter.purge();
+            used_bytes = meter.used_bytes();
         }
+        self.measured_bytes.store(used_bytes, SeqCst);
     }
 
     pub(super) fn refresh(&self) {
@@ -97,12 +106,18 @@ impl Gauge {
         self.measure();
     }
 
+    pub(super) fn record_allocation(&self, bytes: usize) {
+        if self.has_meter() {
+            self.record_unmeasured(bytes);
+        } else {
+            self.measured_bytes.fetch_add(bytes, SeqCst);
+        }
+    }
+
     /// Measures again once enough has been allocated. This bounds the error of the measurement
     /// even if the thread that refreshes it does not get to run.
-    pub(super) fn record_allocation(&self, bytes: usize) {
-        if !self.has_meter() {
-            self.measured_bytes.fetch_add(bytes, SeqCst);
-        } else if self.unmeasured_bytes.fetch_add(bytes, Relaxed) + bytes > self.tolerance_bytes() {
+    pub(super) fn record_unmeasured(&self, bytes: usize) {
+        if self.unmeasured_bytes.fetch_add(bytes, Relaxed) + bytes > self.tolerance_bytes() {
             self.measure();
         }
     }

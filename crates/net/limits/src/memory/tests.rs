@@ -16,11 +16,17 @@ fn new_clients<const N: usize>() -> [ClientBudget; N] {
 struct TestMeter {
     used_mib: AtomicUsize,
     limit_mib: AtomicUsize,
+    /// The part of `used_mib` that a purge returns to the kernel.
+    freed_mib: AtomicUsize,
 }
 
 impl MemoryMeter for Arc<TestMeter> {
     fn used_bytes(&self) -> usize {
         self.used_mib.load(SeqCst) * MIB
+    }
+
+    fn purge(&self) {
+        self.used_mib.fetch_sub(self.freed_mib.swap(0, SeqCst), SeqCst);
     }
 
     fn refresh(&self) -> usize {
@@ -30,7 +36,11 @@ impl MemoryMeter for Arc<TestMeter> {
 
 /// Creates connections of a member with 256 MiB, whose levels are at 208, 224 and 232 MiB.
 fn metered_clients<const N: usize>(used_mib: usize) -> (Arc<TestMeter>, [ClientBudget; N]) {
-    let meter = Arc::new(TestMeter { used_mib: used_mib.into(), limit_mib: 256.into() });
+    let meter = Arc::new(TestMeter {
+        used_mib: used_mib.into(),
+        limit_mib: 256.into(),
+        freed_mib: 0.into(),
+    });
     let budget = Arc::new(MemoryBudget::new(ClientLimits::for_tests(), Box::new(meter.clone())));
     let clients = std::array::from_fn(|_| ClientBudget::new(&budget, ""));
     for client in &clients {
@@ -152,6 +162,18 @@ fn critical_memory_closes_only_largest_connection() {
             [false, is_large_closed, false]
         );
     }
+}
+
+#[test]
+fn freed_memory_is_purged_between_ticks_only_if_it_would_count_as_pressure() {
+    let (meter, [client]) = metered_clients(200);
+    meter.freed_mib.store(40, SeqCst);
+    let _memory = client.force_reserve(Incoming, 100 * MIB);
+    assert_eq!(client.budget().measured_bytes(), 200 * MIB);
+
+    meter.used_mib.store(240, SeqCst);
+    let _more_memory = client.force_reserve(Incoming, 40 * MIB);
+    assert_eq!(client.budget().measured_bytes(), 200 * MIB);
 }
 
 #[test]
