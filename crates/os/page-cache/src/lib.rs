@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::os::fd::{AsRawFd as _, RawFd};
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, parent_id};
 use std::process::Command;
 use std::sync::OnceLock;
 
@@ -22,18 +22,37 @@ pub fn count_cached_pages(file: &File, offset: u64, len: u64) -> Option<u64> {
     if is_cachestat_harmless() { call_cachestat(file.as_raw_fd(), offset, len) } else { None }
 }
 
-/// Returns whether this process survives the system call. A seccomp filter may kill it instead of
-/// returning an error, as systemd's `SystemCallFilter=@system-service` does.
+/// Returns whether this process is known to survive the system call. A seccomp filter may kill it
+/// instead of returning an error, as systemd's `SystemCallFilter=@system-service` does.
 ///
-/// Under a filter, the first call forks, which is cheapest while the process is small.
+/// Under a filter, the first call may fork, which is cheapest while the process is small.
 pub fn is_cachestat_harmless() -> bool {
     static IS_HARMLESS: OnceLock<bool> = OnceLock::new();
-    *IS_HARMLESS.get_or_init(|| !may_have_seccomp_filter() || survives_cachestat_in_child())
+    *IS_HARMLESS.get_or_init(|| {
+        let has_no_filter = read_status_field("self", "Seccomp:").is_some_and(|mode| mode == "0");
+        has_no_filter || (filters_allow_forking() && survives_cachestat_in_child())
+    })
 }
 
-fn may_have_seccomp_filter() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    !status.lines().any(|line| line.split_whitespace().eq(["Seccomp:", "0"]))
+/// Returns whether the seccomp filters come from a source that lets processes fork. A process cannot
+/// read its filters, and a sandbox that was made for etcd may kill it for forking.
+fn filters_allow_forking() -> bool {
+    // systemd filters by the name of a call, and threads need `clone` too.
+    let is_started_by_systemd =
+        std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|id| id == std::process::id().to_string());
+    // The runtime is outside the container's PID namespace. Its profiles suit any program.
+    let is_started_by_container_runtime = parent_id() == 0;
+    // Filters cannot be removed, so with equal counts, the parent has forked under the same ones.
+    let count_filters = |process: &str| read_status_field(process, "Seccomp_filters:");
+    let parent_count = count_filters(&parent_id().to_string());
+    let are_inherited = parent_count.is_some() && parent_count == count_filters("self");
+
+    is_started_by_systemd || is_started_by_container_runtime || are_inherited
+}
+
+fn read_status_field(process: &str, label: &str) -> Option<String> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    status.lines().find_map(|line| Some(line.strip_prefix(label)?.trim().to_owned()))
 }
 
 #[expect(unsafe_code, reason = "the child runs only this closure, and no program")]
@@ -65,11 +84,4 @@ fn call_cachestat(descriptor: RawFd, offset: u64, len: u64) -> Option<u64> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn child_survives_cachestat_whenever_process_has_no_filter() {
-        assert!(may_have_seccomp_filter() || survives_cachestat_in_child());
-    }
-}
+mod tests;
