@@ -23,7 +23,6 @@ mod systemd_restore;
 
 use std::process::ExitCode;
 
-use mainstay_restore::OldDataCommand;
 use mainstay_restore::process::block_on;
 use mainstay_restore::terminal::to_exit_code;
 
@@ -50,9 +49,6 @@ pub enum HostCommand {
     /// Stop all other members first. The snapshot is restored and tried before the unit is stopped.
     /// The replaced data is kept, and the command ends by printing how to go back to it.
     SystemdRestore(Box<systemd_restore::SystemdRestoreArgs>),
-    /// List or delete the data that restores have set aside on this host.
-    #[command(subcommand)]
-    OldData(OldDataCommand),
     /// Generate one of the Helm chart's Secrets, unless it exists. Runs in a pod.
     CreateSecret(chart_secrets::CreateSecretArgs),
 }
@@ -65,7 +61,6 @@ impl HostCommand {
             HostCommand::Supervise(args) => supervisor::run(args),
             HostCommand::Roll(args) => to_exit_code(block_on(roll::run(args))),
             HostCommand::SystemdRestore(args) => to_exit_code(systemd_restore::run(args)),
-            HostCommand::OldData(command) => to_exit_code(command.run()),
             HostCommand::CreateSecret(args) => chart_secrets::run(args),
         }
     }

@@ -12,14 +12,14 @@ mod restore;
 mod restore_plan;
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use mainstay_restore::terminal::{print_line, quote, to_exit_code};
-use mainstay_restore::{ArchivePoint, ConsentArgs};
+use mainstay_restore::{ArchivePoint, ConsentArgs, OldDataCommand};
 
 use host::RunbookHost;
 
@@ -45,6 +45,9 @@ pub enum KubeadmCommand {
     ClusterRestore(ClusterRestoreArgs),
     /// Set the data of this host's stopped member aside, so that it can join a restored cluster.
     SetDataAside(SetDataAsideArgs),
+    /// List or delete the data that restores have set aside on this host.
+    #[command(subcommand)]
+    OldData(OldDataCommand),
     /// Print the operator's CustomResourceDefinitions.
     Crds,
 }
@@ -196,6 +199,9 @@ impl KubeadmCommand {
             }
             KubeadmCommand::SetDataAside(args) => {
                 to_exit_code(restore::set_data_aside(&args.data_dir))
+            }
+            KubeadmCommand::OldData(command) => {
+                to_exit_code(command.run(Path::new(restore::STOPPED_MANIFESTS_DIR)))
             }
             KubeadmCommand::Crds => {
                 let items = crate::kinds::all_crds();

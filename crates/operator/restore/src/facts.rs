@@ -9,7 +9,7 @@ use mainstay_backend::{Bucket, bolt::BoltReader};
 use mainstay_config::Url;
 use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
-use mainstay_snapshot_file::{read_members, read_status};
+use mainstay_snapshot_file::{read_latest_revision, read_members, read_status};
 use mainstay_types::{ClusterId, MemberId};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,9 @@ use crate::etcd::EtcdClientPool;
 use crate::kubernetes::{KubernetesFacts, SYSTEM_NAMESPACE_KEYS, read_uid};
 use crate::time_in_name::find_time_in_name;
 
+/// How often a short read of a running member's database is tried.
+const READ_ATTEMPTS: usize = 3;
+
 /// A summary of a backup, a data directory, or what a member serves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DataFacts {
@@ -26,8 +29,8 @@ pub struct DataFacts {
     pub time: Option<String>,
     /// The latest revision.
     pub revision: i64,
-    /// The number of keys.
-    pub key_count: u64,
+    /// The number of keys, unless they could not be counted.
+    pub key_count: Option<u64>,
     /// The cluster's ID, which a snapshot does not contain.
     pub cluster_id: Option<u64>,
     /// The UID of Kubernetes' namespace `kube-system`.
@@ -66,7 +69,7 @@ impl DataFacts {
         Ok(DataFacts {
             time: time.or_else(|| describe_time_in_name(path)),
             revision: status.revision,
-            key_count: status.total_keys - u64::from(status.has_empty_key),
+            key_count: Some(status.total_keys - u64::from(status.has_empty_key)),
             cluster_id: None,
             kubernetes_uid: kubernetes.uid,
             members: MemberFacts::read_file(path)?,
@@ -104,7 +107,7 @@ impl DataFacts {
         Ok(DataFacts {
             time: Some(describe_time(Timestamp::now(), "now")),
             revision: header.revision,
-            key_count: keys.count.unsigned_abs(),
+            key_count: Some(keys.count.unsigned_abs()),
             cluster_id: Some(header.cluster_id),
             kubernetes_uid,
             members: members.collect(),
@@ -120,7 +123,20 @@ impl DataFacts {
     ) -> Option<DataFacts> {
         let served_facts = DataFacts::read_member(etcd, endpoint).await.ok();
         let served_facts = served_facts.filter(|facts| facts.cluster_id == dir.cluster_id());
-        served_facts.or_else(|| DataFacts::read_dir(dir).ok())
+        served_facts
+            .or_else(|| DataFacts::read_dir(dir).ok())
+            .or_else(|| (0..READ_ATTEMPTS).find_map(|_| DataFacts::read_outline(dir).ok()))
+    }
+
+    /// Reads only the revision and the members. A running member reuses pages faster than its whole
+    /// database can be read, and a damaged one may still show whose it is.
+    fn read_outline(dir: &MemberDir) -> Result<DataFacts> {
+        let facts = DataFacts {
+            revision: read_latest_revision(&OsDisk, &dir.db_path())?,
+            members: MemberFacts::read_file(&dir.db_path())?,
+            ..DataFacts::default()
+        };
+        Ok(facts.with_directory(dir))
     }
 
     /// Returns why this backup is from another cluster than the `current` data, if it is.
@@ -148,7 +164,11 @@ impl DataFacts {
     pub fn summarize(&self) -> String {
         let cluster = self.cluster_id.map(|id| format!("cluster {}, ", ClusterId(id)));
         let cluster = cluster.unwrap_or_default();
-        format!("{cluster}revision {}, keys: {}", self.revision, self.key_count)
+        format!("{cluster}revision {}, keys: {}", self.revision, self.format_key_count())
+    }
+
+    pub(crate) fn format_key_count(&self) -> String {
+        self.key_count.map_or("unknown".to_owned(), |count| count.to_string())
     }
 
     pub(crate) fn format_time(&self) -> String {
@@ -250,7 +270,7 @@ type FactsRow = (&'static str, fn(&DataFacts) -> Option<String>);
 const ROWS: [FactsRow; 7] = [
     ("Time", |facts| Some(facts.format_time())),
     ("Revision", |facts| Some(facts.revision.to_string())),
-    ("Keys", |facts| Some(facts.key_count.to_string())),
+    ("Keys", |facts| Some(facts.format_key_count())),
     ("Cluster", |facts| Some(ClusterId(facts.cluster_id?).to_string())),
     ("Kubernetes", |facts| Some(facts.kubernetes_uid.as_ref()?.escape_debug().to_string())),
     ("Members", |facts| Some(facts.format_members(MemberFacts::label))),

@@ -42,7 +42,7 @@ pub enum RestoreProgress {
     Recorded,
     /// Data has moved, and the restored member has never run.
     Switching,
-    /// The old data is set aside, and somebody has put other data in its place.
+    /// The old data is set aside, and somebody has since replaced or moved the restored member.
     Superseded,
     /// The restored member has run, so clients may have seen it.
     Served,
@@ -167,7 +167,7 @@ pub(crate) enum RestoreRefusal {
          clients would miss changes. To finish the restore, run it again"
     )]
     TooLateToAbort,
-    #[error("an unfinished restore is still setting that data aside")]
+    #[error("the unfinished restore is still setting that data aside. Abort it instead")]
     DataIsMoving,
     #[error(
         "an earlier run had already restored this backup, and the cluster still has all writes \

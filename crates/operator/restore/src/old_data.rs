@@ -40,7 +40,7 @@ pub fn is_old_data_name(name: &str) -> bool {
 pub struct OldData {
     /// The name of its directory, which is the same on all hosts that set their data aside together.
     pub name: String,
-    /// What its database contains, if that is readable. After a crash, its log has later writes.
+    /// What its database contains, if that is intact. After a crash, its log has later writes.
     pub facts: Option<DataFacts>,
     /// The space that deleting it would free.
     pub disk_bytes: u64,
@@ -58,7 +58,7 @@ impl OldData {
         let corrupt_ids = read_corrupt_members(&dir.db_path()).unwrap_or_default();
         OldData {
             name: name.to_owned(),
-            facts: DataFacts::read_dir(&dir).ok(),
+            facts: verify_pages(&dir).and_then(|()| DataFacts::read_dir(&dir)).ok(),
             disk_bytes: measure_disk_bytes(dir.path()),
             log_end: dir.read_log_end(),
             is_corrupt: corrupt_ids.contains(&member_id),
@@ -69,7 +69,7 @@ impl OldData {
     fn to_cells(&self, label: &str) -> Vec<String> {
         let [time, revision, key_count] = match &self.facts {
             Some(facts) => {
-                [facts.format_time(), facts.revision.to_string(), facts.key_count.to_string()]
+                [facts.format_time(), facts.revision.to_string(), facts.format_key_count()]
             }
             None => ["unreadable", "-", "-"].map(str::to_owned),
         };
@@ -121,9 +121,7 @@ pub(crate) fn export_db(member: &MemberDir, target: &Path) -> Result<()> {
 
     // The member may have stopped between receiving a database and moving it into place.
     let received_db = member.layout().received_db(snapshot.index);
-    let disk = Arc::new(OsDisk) as _;
-    check_damage_marker(&disk, &member.db_path())?;
-    verify_page_checksums(&disk, &member.db_path())?;
+    verify_pages(member)?;
     copy_db(&member.db_path(), target)?;
     let mut state_machine = open_db(target)?;
     if state_machine.last_applied().0 < snapshot.index && received_db.exists() {
@@ -138,6 +136,12 @@ pub(crate) fn export_db(member: &MemberDir, target: &Path) -> Result<()> {
         member.path().display()
     );
     apply_log(&mut state_machine, &log)
+}
+
+fn verify_pages(member: &MemberDir) -> Result<()> {
+    let disk = Arc::new(OsDisk) as _;
+    check_damage_marker(&disk, &member.db_path())?;
+    Ok(verify_page_checksums(&disk, &member.db_path())?)
 }
 
 fn copy_db(source: &Path, target: &Path) -> Result<()> {

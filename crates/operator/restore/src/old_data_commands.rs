@@ -8,7 +8,8 @@ use mainstay_cli::progress::start_spinner;
 use crate::files::list_dir;
 use crate::terminal::print_line;
 use crate::{
-    ConsentArgs, MemberDir, OldData, format_old_data, is_old_data_name, split_old_data_path,
+    ConsentArgs, MemberDir, OldData, RestoreRecord, format_old_data, is_old_data_name,
+    split_old_data_path,
 };
 
 /// The commands for old data on this host. The comments on the variants are their `--help` text.
@@ -16,9 +17,8 @@ use crate::{
 pub enum OldDataCommand {
     /// List the data that was set aside, newest first. A restore accepts each name as its backup.
     List {
-        /// The member's data directory, or the directory that contains it.
-        #[arg(default_value = "/var/lib/etcd")]
-        dir: PathBuf,
+        /// The member's data directory, or the directory that contains it (default: /var/lib/etcd*).
+        dir: Option<PathBuf>,
     },
     /// Delete one copy for good.
     Delete {
@@ -31,20 +31,32 @@ pub enum OldDataCommand {
 }
 
 impl OldDataCommand {
-    /// Runs the command.
-    pub fn run(&self) -> Result<()> {
+    /// Runs the command. A deployment may keep the record of an unfinished restore in `record_dir`,
+    /// instead of the data directory.
+    pub fn run(&self, record_dir: &Path) -> Result<()> {
         match self {
-            OldDataCommand::List { dir } => list(dir),
-            OldDataCommand::Delete { name, consent } => delete(name, consent),
+            OldDataCommand::List { dir: Some(dir) } => list(std::slice::from_ref(dir)),
+            OldDataCommand::List { dir: None } => list(&find_usual_dirs()),
+            OldDataCommand::Delete { name, consent } => delete(name, record_dir, consent),
         }
     }
 }
 
-fn list(path: &Path) -> Result<()> {
-    std::fs::read_dir(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let subdirs = list_dir(path).into_iter().filter(|(name, _)| !is_old_data_name(name));
-    let mut data_dirs = vec![MemberDir::new(path)];
-    data_dirs.extend(subdirs.map(|(_, path)| MemberDir::new(&path)));
+/// Returns etcd's usual directory, and those to which tutorials restore.
+fn find_usual_dirs() -> Vec<PathBuf> {
+    let mut entries = list_dir(Path::new("/var/lib"));
+    entries.retain(|(name, path)| name.starts_with("etcd") && path.is_dir());
+    entries.into_iter().map(|(_, path)| path).collect()
+}
+
+fn list(paths: &[PathBuf]) -> Result<()> {
+    let mut data_dirs = Vec::new();
+    for path in paths {
+        std::fs::read_dir(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let subdirs = list_dir(path).into_iter().filter(|(name, _)| !is_old_data_name(name));
+        data_dirs.push(MemberDir::new(path));
+        data_dirs.extend(subdirs.map(|(_, path)| MemberDir::new(&path)));
+    }
 
     let spinner = start_spinner("Reading the old data");
     let mut copies = Vec::new();
@@ -54,14 +66,16 @@ fn list(path: &Path) -> Result<()> {
     drop(spinner);
 
     if copies.is_empty() {
-        print_line(format_args!("{} has no old data.", path.display()));
+        print_line(
+            "There is no old data. If the member keeps its data elsewhere, pass that directory.",
+        );
     } else {
         print_line(format_old_data(copies));
     }
     Ok(())
 }
 
-fn delete(path: &Path, consent: &ConsentArgs) -> Result<()> {
+fn delete(path: &Path, record_dir: &Path, consent: &ConsentArgs) -> Result<()> {
     let describe_missing = || {
         let path = path.display();
         format!(
@@ -71,6 +85,9 @@ fn delete(path: &Path, consent: &ConsentArgs) -> Result<()> {
     let (dir, name) = split_old_data_path(path).with_context(describe_missing)?;
     ensure!(dir.list_old_data().contains(&name), describe_missing());
     let _lock = dir.lock()?;
+    for record_dir in [dir.path(), record_dir].into_iter().filter(|dir| dir.read_dir().is_ok()) {
+        RestoreRecord::check_may_delete(record_dir, &name)?;
+    }
 
     print_line(format_old_data(vec![read_copy(&dir, &name)]));
     if consent.dry_run {

@@ -84,8 +84,9 @@ struct RestoreRun<'a, T> {
 impl<T: RestoreTarget> RestoreRun<'_, T> {
     fn execute_steps(&mut self) -> Result<()> {
         self.consent.check_can_ask()?;
-        let request = self.classify_request()?;
         let mut observed = self.target.observe(self.record.as_ref())?;
+        self.mention_unfinished_restore(observed);
+        let request = self.classify_request()?;
         let mut state = RestoreState::Requested;
         while let Some((step, next_state)) = next_step(request, state, observed)? {
             if self.consent.dry_run && !matches!(step, RestoreStep::Review(_)) {
@@ -101,6 +102,17 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
             state = next_state;
         }
         Ok(())
+    }
+
+    /// The cluster may be down, whatever becomes of this command.
+    fn mention_unfinished_restore(&self, observed: RestoreObservation) {
+        let can_abort = observed.has_old_data && observed.progress <= RestoreProgress::Switching;
+        if self.source.is_some() && can_abort {
+            print_line(format_args!(
+                "An earlier restore was interrupted, and may have stopped the cluster. {}",
+                self.describe_abort()
+            ));
+        }
     }
 
     fn classify_request(&self) -> Result<RestoreRequest> {
@@ -145,12 +157,14 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
         let record = RestoreRecord::new(backup_id, self.target.staged_member()?);
         self.target.prepare_record(&record)?;
         record.save(self.target.record_dir())?;
-        self.record = Some(record);
         // This comes first, in case the process is killed.
         print_line(format_args!(
-            "Restoring. If this is interrupted, run it again, or abandon it with: {}",
+            "Restoring. Any current data is kept as {}.\n\
+             If this is interrupted, run it again, or abandon it with: {}",
+            record.old_data_name,
             self.target.format_command("--abort")
         ));
+        self.record = Some(record);
         Ok(())
     }
 
@@ -164,7 +178,6 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
             Some(RestoreRefusal::TooLateToAbort | RestoreRefusal::AlreadyRestored) => {
                 self.describe_way_back()
             }
-            Some(RestoreRefusal::DataIsMoving) => Some(self.describe_abort()),
             _ if self.has_changed => self.advise_after_change(),
             _ => Some(T::NO_CHANGE_NOTE.to_owned()),
         };

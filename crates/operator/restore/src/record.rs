@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{none_if_not_found, write_atomically};
 use crate::machine::MemberKind;
-use crate::{MemberDir, RestoreObservation, StagedMember, is_old_data_name, new_old_data_name};
+use crate::{
+    MemberDir, RestoreObservation, RestoreProgress, StagedMember, is_old_data_name,
+    new_old_data_name,
+};
 
 const RECORD_FILE: &str = "unfinished-restore.json";
 
@@ -65,10 +68,28 @@ impl RestoreRecord {
         delete().with_context(|| format!("cannot delete {}", dir.join(RECORD_FILE).display()))
     }
 
+    /// Checks that no unfinished restore with its record in `dir` needs the old data `name`.
+    pub fn check_may_delete(dir: &Path, name: &str) -> Result<()> {
+        ensure!(
+            RestoreRecord::load(dir)?.is_none_or(|record| record.old_data_name != name),
+            "an unfinished restore has set {name} aside. Run that restore again, or abort it"
+        );
+        Ok(())
+    }
+
     /// Returns how far the restore has got in one data directory.
     pub fn observe(&self, dir: &MemberDir) -> Result<RestoreObservation> {
         let set_aside = self.classify(&dir.old_data(&self.old_data_name))?;
-        Ok(RestoreObservation::of_directory(self.classify(dir)?, set_aside))
+        let mut observed = RestoreObservation::of_directory(self.classify(dir)?, set_aside);
+
+        // Somebody may have set the restored member aside, long after an unnoticed interruption.
+        let is_restored_member = |name: &String| {
+            *name != self.old_data_name && dir.old_data(name).cluster_id() == Some(self.cluster_id)
+        };
+        if dir.list_old_data().iter().any(is_restored_member) {
+            observed.progress = observed.progress.max(RestoreProgress::Superseded);
+        }
+        Ok(observed)
     }
 
     /// Returns where the member from before the restore is now, if `dir` had one.

@@ -342,6 +342,28 @@ fn abort_never_reverts_restore_that_has_served() {
 }
 
 #[test]
+fn abort_is_refused_after_restored_member_has_served_and_was_set_aside() {
+    let directory = TestDirectory::new("systemd-moved");
+    let host = SystemdHost::with_backup(directory.path());
+    host.write_file("before-start", "exit 1");
+    assert!(!run(&mut host.restore_command()).status.success());
+    host.write_file("before-start", "");
+
+    let stdout = run_ok(host.restore_command().arg("--dry-run"));
+    assert!(stdout.contains("An earlier restore was interrupted"), "{stdout}");
+    let delete_command =
+        format!("mainstay-operator old-data delete -y {}", list_old_data(&host.root)[0]);
+    let stderr = to_string_lossy(&run(&mut host.shell(&delete_command)).stderr);
+    assert!(stderr.contains("an unfinished restore"), "{stderr}");
+
+    host.systemctl("start");
+    host.systemctl("stop");
+    run_ok(&mut host.shell("mainstay-operator set-data-aside data"));
+    let stderr = to_string_lossy(&run(&mut host.restore_command_with("--abort")).stderr);
+    assert!(stderr.contains("cannot return as it was"), "{stderr}");
+}
+
+#[test]
 fn going_back_tells_apart_clusters_with_same_ids() {
     let directory = TestDirectory::new("systemd-same-ids");
     let host = SystemdHost::with_backup(directory.path());

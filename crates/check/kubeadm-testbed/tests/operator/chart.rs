@@ -354,7 +354,7 @@ pub(crate) fn restore_snapshot(host: &HelmHost) {
         host.retry_until(command, |_| true);
     }
     let old_data = host.shell("kubectl exec etcd-0 -- mainstay-operator old-data list");
-    assert!(old_data.contains("no old data"), "{old_data}");
+    assert!(old_data.contains("is no old data"), "{old_data}");
     host.uninstall();
     host.shell(
         "helm install etcd chart --set restore.snapshot=/var/lib/etcd/snapshot.db \

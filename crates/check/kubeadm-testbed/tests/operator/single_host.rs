@@ -71,8 +71,10 @@ pub(crate) fn run_kubeadm_upgrade(fixture: &OperatorFixture, flags: &str) {
 
 /// Starts a pod that sleeps, and waits for its process. `seconds` also identifies the process.
 pub(crate) fn start_sleeping_pod(fixture: &OperatorFixture, seconds: u32) {
+    let overrides = r#"{"spec": {"tolerations": [{"operator": "Exists"}]}}"#;
     fixture.testbed.run_as_admin(&format!(
-        "kubectl run pod-{seconds} --image=localhost/realkube/pause:3.10.1 --command -- sleep {seconds}"
+        "kubectl run pod-{seconds} --image=localhost/realkube/pause:3.10.1 --overrides='{overrides}' \
+         --command -- sleep {seconds}"
     ));
     let hosts = &fixture.testbed.hosts;
     let find_pids =

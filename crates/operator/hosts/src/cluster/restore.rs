@@ -177,12 +177,13 @@ impl RestoreTarget for ClusterTarget<'_> {
         if intent == RestoreIntent::Abort {
             return Ok(());
         }
-        self.run.finish_applying(record.cluster_id)
+        self.run.finish_applying(record.cluster_id)?;
+        verify::check_archive(&mut self.run.executor.fleet)
     }
 
     fn report(&mut self, intent: RestoreIntent) -> Result<()> {
         if intent != RestoreIntent::Abort {
-            return verify::check_archive(&mut self.run.executor.fleet);
+            return Ok(());
         }
 
         let survey = self.run.survey_after_election()?;
@@ -214,12 +215,10 @@ impl ClusterTarget<'_> {
         let mut first_host = fleet.hosts[0].address.to_string();
         if let BackupSource::OldData { name, .. } = source {
             let copies = old_data::find_copies(fleet, name, self.run.args)?;
-            let (host, copy) = old_data::choose_copy(&copies).with_context(|| {
-                format!("no host can read both the log and the database of {name}")
-            })?;
-            warnings.extend(old_data::check_majority(&copies, copy));
-            known_facts.clone_from(&copy.facts);
-            first_host.clone_from(host);
+            let copy;
+            (first_host, copy, warnings) = old_data::choose_source(&copies)
+                .with_context(|| format!("cannot restore {name}"))?;
+            known_facts = copy.facts;
         }
 
         fleet.check_network()?;
