@@ -27,7 +27,8 @@ pub struct RaftMemoryUsage {
     pub applied: u64,
     /// Entries that are not applied yet.
     pub unapplied: u64,
-    /// Local writes that are waiting for a leader, or for earlier entries to be applied.
+    /// Local writes that are waiting for a leader, for earlier entries to be applied, or to be
+    /// turned away.
     pub proposals: u64,
 }
 
@@ -60,8 +61,6 @@ pub struct RaftNode {
     applied: Index,
     /// The waiting proposals, indexed by [`Lane`].
     queues: [LaneQueues; 3],
-    /// The proposals that wait for this member to become available, or to be turned away.
-    held_proposals: Vec<LocalProposal>,
     bound_proposals: BoundProposals,
     availability: AvailabilityMonitor,
     maintenance_backlog: MaintenanceBacklog,
@@ -131,7 +130,6 @@ impl RaftNode {
             ],
             maintenance_backlog: MaintenanceBacklog::default(),
             proposals_wait_until: 0,
-            held_proposals: Vec::new(),
             bound_proposals: BoundProposals::default(),
             availability: AvailabilityMonitor::new(config.raft.election_tick),
             followers: FollowerMonitor::new(config.raft.election_tick),
@@ -240,10 +238,7 @@ impl RaftNode {
 
     /// Appends the effects of all inputs since the last flush to `effects`.
     pub fn flush(&mut self, effects: &mut Vec<Effect>) {
-        if !self.held_proposals.is_empty() && self.unavailability().is_none() {
-            let held_proposals = std::mem::take(&mut self.held_proposals);
-            self.requeue(held_proposals);
-        }
+        self.release_held_proposals_if_available();
         for lane in Lane::ALL {
             self.submit_queued_proposals(lane);
         }
@@ -361,12 +356,12 @@ impl RaftNode {
     fn expire_proposals(&mut self) {
         let now = self.now;
         self.hold_proposals_if_unavailable();
-        let is_due = |proposal: &mut LocalProposal| proposal.turn_away_at <= Some(now);
-        for LocalProposal { id, .. } in self.held_proposals.extract_if(.., is_due) {
-            self.pending_effects.push(Effect::Refuse { id, reason: RefuseReason::Unavailable });
-        }
+        let is_due = |proposal: &LocalProposal| proposal.turn_away_at <= Some(now);
 
         for lane in Lane::ALL {
+            for proposal in self.queues[lane as usize].held.take_if(is_due) {
+                self.refuse_proposal(proposal.id, RefuseReason::Unavailable);
+            }
             while let Some(proposal) = self.queues[lane as usize].local.pop_if_expired_at(now) {
                 self.refuse_queued_proposal(proposal.id);
             }
@@ -383,7 +378,18 @@ impl RaftNode {
         }
         for queues in &mut self.queues {
             let proposals = queues.local.take_if(|proposal| proposal.turn_away_at.is_some());
-            self.held_proposals.extend(proposals);
+            queues.held.restore(proposals.into_iter());
+        }
+    }
+
+    fn release_held_proposals_if_available(&mut self) {
+        let has_held_proposals = self.queues.iter().any(|queues| queues.held.front().is_some());
+        if !has_held_proposals || self.unavailability().is_some() {
+            return;
+        }
+        for queues in &mut self.queues {
+            let proposals = queues.held.take_if(|_| true);
+            queues.local.restore(proposals.into_iter());
         }
     }
 
@@ -565,14 +571,16 @@ impl RaftNode {
         let proposal = LocalProposal { id, content, lane, expires_at, turn_away_at };
 
         if turn_away_at.is_some() && self.unavailability().is_some() {
-            return self.held_proposals.push(proposal);
+            if !self.queues[lane as usize].hold(proposal) {
+                self.refuse_proposal(id, RefuseReason::Unavailable);
+            }
+            return;
         }
         if !self.must_queue_proposal(lane) {
             return self.submit_in_lane(lane, |node| node.propose_now(proposal));
         }
 
-        let bytes = proposal.memory_bytes();
-        if !self.queues[lane as usize].local.push(proposal, bytes, expires_at) {
+        if !self.queues[lane as usize].push_local(proposal) {
             self.refuse_queued_proposal(id);
         }
     }
@@ -744,7 +752,7 @@ impl RaftNode {
         RaftMemoryUsage {
             applied: self.raft.applied_bytes(),
             unapplied: self.raft.unapplied_bytes(),
-            proposals: self.queues[Lane::Writes as usize].local.bytes(),
+            proposals: self.queues[Lane::Writes as usize].local_bytes(),
         }
     }
 
@@ -785,8 +793,8 @@ impl RaftNode {
     pub fn drop_abandoned_proposals(&mut self, is_abandoned: impl Fn(u64) -> bool) {
         for queues in &mut self.queues {
             queues.local.take_if(|proposal| is_abandoned(proposal.id));
+            queues.held.take_if(|proposal| is_abandoned(proposal.id));
         }
-        self.held_proposals.retain(|proposal| !is_abandoned(proposal.id));
         self.bound_proposals.retain(|proposal| !is_abandoned(proposal.id));
     }
 

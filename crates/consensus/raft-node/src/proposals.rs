@@ -52,6 +52,9 @@ impl Lane {
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct LaneQueues {
     pub(crate) local: WaitQueue<LocalProposal>,
+    /// The local proposals that wait for this member to become available, or to be turned away.
+    /// They count toward the limit of `local`, to which they may return.
+    pub(crate) held: WaitQueue<LocalProposal>,
     pub(crate) forwarded: WaitQueue<ForwardedProposals>,
 }
 
@@ -59,8 +62,32 @@ impl LaneQueues {
     pub(crate) fn new(local_bytes_max: u64, forwarded_bytes_max: u64) -> LaneQueues {
         LaneQueues {
             local: WaitQueue::new(local_bytes_max),
+            held: WaitQueue::new(local_bytes_max),
             forwarded: WaitQueue::new(forwarded_bytes_max),
         }
+    }
+
+    /// Returns the size of the queued and the held local proposals.
+    pub(crate) fn local_bytes(&self) -> u64 {
+        self.local.bytes() + self.held.bytes()
+    }
+
+    /// Queues a new local proposal. Returns `false` if there is no room for it.
+    #[must_use]
+    pub(crate) fn push_local(&mut self, proposal: LocalProposal) -> bool {
+        let (bytes, expires_at) = (proposal.memory_bytes(), proposal.expires_at);
+        self.has_room_for_local() && self.local.push(proposal, bytes, expires_at)
+    }
+
+    /// Holds a new local proposal. Returns `false` if there is no room for it.
+    #[must_use]
+    pub(crate) fn hold(&mut self, proposal: LocalProposal) -> bool {
+        let (bytes, expires_at) = (proposal.memory_bytes(), proposal.expires_at);
+        self.has_room_for_local() && self.held.push(proposal, bytes, expires_at)
+    }
+
+    fn has_room_for_local(&self) -> bool {
+        self.local_bytes() < self.local.bytes_max
     }
 }
 

@@ -2,6 +2,7 @@
 
 use mainstay_raft::{Message, MessageKind};
 use mainstay_raft_node::{RaftInput, RaftNode, RefuseReason, Unavailability};
+use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::cluster::TestCluster;
@@ -74,6 +75,27 @@ fn member_with_stalled_disk_forwards_only_writes_of_patient_clients() {
     cluster.run_ticks(2);
     assert_eq!(cluster.refusals, [(100, RefuseReason::Unavailable)]);
     assert_eq!(["impatient", "patient"].map(|text| count_applied(&cluster, leader, text)), [0, 1]);
+}
+
+#[test]
+fn held_and_queued_writes_share_one_size_limit() {
+    let mut cluster = TestCluster::with_config(3, |config| {
+        config.proposals_waiting_bytes = 2 * ITEM_OVERHEAD_BYTES;
+    });
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let [follower, _] = followers(leader);
+    cluster.broken_link = Some([leader, follower]);
+    cluster.run_ticks(30);
+    assert_eq!(cluster.members[&follower].unavailability(), Some(Unavailability::NoLeader));
+
+    cluster.feed(follower, write(1, "queued", None));
+    cluster.feed(follower, write(2, "held", Some(30)));
+    cluster.feed(follower, write(3, "not held", Some(30)));
+    cluster.feed(follower, write(4, "not queued", None));
+    cluster.run_ticks(1);
+
+    assert_eq!(cluster.refusals, [(3, RefuseReason::Unavailable), (4, RefuseReason::NoLeader)]);
 }
 
 #[test]
