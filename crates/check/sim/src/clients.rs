@@ -10,6 +10,7 @@ use pb::request_op::Request as TxnOp;
 use crate::checkers::linearizability::{
     LinearizabilityVerdict, RegisterCall, RegisterOperation, check_linearizable,
 };
+use crate::lease_scenarios::LeaseEvent;
 use crate::node::NodeEvent;
 use crate::ops::{ClientReply, ClientRequest, OpId, Operation, PendingOperation};
 use crate::plan::{MS, SECOND, Time};
@@ -47,6 +48,9 @@ impl World {
 
         for holder in 0..self.ctx.plan.lease_holder_count {
             self.ctx.schedule.push_after(2 * SECOND, Event::LeaseHolder(holder));
+        }
+        if self.ctx.plan.has_lease_scenarios {
+            self.ctx.schedule.push_after(2 * SECOND, Event::Lease(LeaseEvent::Grant));
         }
     }
 
@@ -191,6 +195,9 @@ impl World {
             && matches!(reply, Some(ClientReply::Applied(Ok(_))))
         {
             self.clients.leases.push(grant.id);
+            if self.ctx.plan.has_lease_scenarios {
+                self.start_holding_lease(grant.id);
+            }
         }
 
         let Some((register, operation)) = register_operation(op, reply) else { return };

@@ -41,7 +41,7 @@ impl World {
             Fault::PowerOff => self.kill(victim, true),
             Fault::PowerCut => self.cut_power_soon(victim),
             Fault::PowerOffEverywhere => self.power_off_all(),
-            Fault::Pause => self.pause(victim),
+            Fault::Pause => self.pause(victim, &[3 * SECOND, 15 * SECOND, 60 * SECOND]),
             Fault::Isolate => self.isolate(victim, 30 * SECOND),
             Fault::OneWayPartition => self.partition_one_way(victim),
             Fault::Split => self.split_network(),
@@ -138,7 +138,8 @@ impl World {
         node.disk.cut_power_at(node.disk.steps() + 1 + self.ctx.rng.below(60));
     }
 
-    fn pause(&mut self, id: MemberId) {
+    /// Pauses a member for a second, plus a random time up to one of `max_durations`.
+    pub(crate) fn pause(&mut self, id: MemberId, max_durations: &[Time]) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         self.ctx.stats.increment("fault: paused");
         node.faults.is_paused = true;
@@ -147,7 +148,7 @@ impl World {
             node.faults.suspended_at = Some(self.ctx.schedule.now());
         }
 
-        let max_duration = [3, 15, 60][self.ctx.rng.below(3) as usize] * SECOND;
+        let max_duration = pick(&mut self.ctx.rng, max_durations);
         let delay = SECOND + self.ctx.rng.below(max_duration);
         self.ctx.log(|| format!("{id} is paused for {} ms", delay / MS));
         self.ctx.schedule.push_after(delay, Event::Resume(id));

@@ -26,6 +26,7 @@ mod ctx;
 mod faults;
 mod figure8;
 mod lease_holders;
+mod lease_scenarios;
 mod lost_log_end;
 mod net;
 mod node;
@@ -41,5 +42,6 @@ mod watchers;
 mod world;
 
 pub use bug::Bug;
+pub use plan::is_lease_seed;
 pub use runner::{SimFailure, SimOptions, run};
 pub use stats::SimStats;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use clap::Parser;
-use mainstay_sim::{Bug, SimFailure, SimOptions, SimStats, run};
+use mainstay_sim::{Bug, SimFailure, SimOptions, SimStats, is_lease_seed, run};
 
 /// Number of seeds that `--fresh` reserves for each second of wall-clock time. A machine runs fewer
 /// than this per second, so successive invocations do not overlap.
@@ -35,6 +35,9 @@ struct RunArgs {
     /// Run new seeds, starting at one derived from the current time.
     #[arg(long, group = "which")]
     fresh: bool,
+    /// Skip all seeds but those that concentrate on leases.
+    #[arg(long)]
+    only_leases: bool,
     /// Simulated minutes of fault injection per seed.
     #[arg(long, default_value_t = 5)]
     minutes: u64,
@@ -135,7 +138,9 @@ fn run_seeds(args: &RunArgs) -> RunTotals {
                     if seed >= args.seeds.end || failure_count >= args.failures {
                         break;
                     }
-                    run_seed(args, seed, &totals);
+                    if !args.only_leases || is_lease_seed(seed) {
+                        run_seed(args, seed, &totals);
+                    }
                 }
             });
         }

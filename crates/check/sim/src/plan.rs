@@ -15,6 +15,16 @@ pub(crate) const MS: Time = 1_000;
 /// One second.
 pub(crate) const SECOND: Time = 1_000 * MS;
 
+/// Interval between two checkpoints of a lease, in the runs that have them.
+pub(crate) const LEASE_CHECKPOINT_INTERVAL: Time = 2 * SECOND;
+/// One in this many seeds is a lease seed.
+const LEASE_SEED_INTERVAL: u64 = 12;
+
+/// Returns whether this seed concentrates on leases, instead of mixing all workloads and faults.
+pub fn is_lease_seed(seed: u64) -> bool {
+    seed % LEASE_SEED_INTERVAL == LEASE_SEED_INTERVAL - 1
+}
+
 /// The kinds of faults that `faults.rs` injects. Thread stalls are scheduled separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -85,6 +95,8 @@ pub(crate) struct RunPlan {
     pub(crate) lease_ttl_max: u64,
     /// Number of clients that keep a lease alive.
     pub(crate) lease_holder_count: usize,
+    /// Whether the scenarios of `lease_scenarios.rs` run.
+    pub(crate) has_lease_scenarios: bool,
     /// Whether leaders write lease checkpoints.
     pub(crate) has_lease_checkpoints: bool,
     /// Whether authentication is enabled. Leases are then renewed by a non-root user.
@@ -118,7 +130,12 @@ pub(crate) struct RunPlan {
 }
 
 impl RunPlan {
-    pub(crate) fn random(rng: &mut SimRng, minutes: u64) -> RunPlan {
+    pub(crate) fn for_seed(seed: u64, rng: &mut SimRng, minutes: u64) -> RunPlan {
+        let plan = RunPlan::random(rng, minutes);
+        if is_lease_seed(seed) { plan.for_leases(seed / LEASE_SEED_INTERVAL, rng) } else { plan }
+    }
+
+    fn random(rng: &mut SimRng, minutes: u64) -> RunPlan {
         let tick_interval = pick(rng, &[100 * MS, 100 * MS, 250 * MS]);
         let has_good_network = rng.one_in(3);
         let loss_per_mille = if has_good_network { 0 } else { pick(rng, &[2, 10, 50, 150]) };
@@ -167,6 +184,7 @@ impl RunPlan {
             voters_max: if is_small_cluster { pick(rng, &[1, 2, 4]) } else { 6 },
             lease_ttl_max: pick(rng, &[5, 30]),
             lease_holder_count: rng.below(3) as usize,
+            has_lease_scenarios: false,
             // A 3.5 cluster does not persist lease checkpoints.
             has_lease_checkpoints: !is_version_3_5 && rng.one_in(4),
             has_auth: rng.one_in(3),
@@ -177,6 +195,38 @@ impl RunPlan {
             is_version_3_5,
             has_slow_election,
             faults_end_time: minutes * 60 * SECOND,
+        }
+    }
+
+    /// Adapts the plan to the lease seed with this ordinal number. Other faults become rare and
+    /// short, because a lease is only at risk while the cluster has a leader to count it down.
+    fn for_leases(self, ordinal: u64, rng: &mut SimRng) -> RunPlan {
+        use Fault::*;
+        RunPlan {
+            has_lease_scenarios: true,
+            // Each combination renews leases differently. Six successive lease seeds have them all.
+            has_auth: ordinal.is_multiple_of(2),
+            has_lease_checkpoints: ordinal % 3 == 2,
+            lease_ttl_max: pick(rng, &[4, 6]),
+            lease_holder_count: 0,
+            client_count: 2,
+            watcher_count: 1,
+            // Small limits let a burst of puts overload the leader.
+            limits: ByteLimits { proposals: 2_000, backlog: 1_000, ..self.limits },
+            initial_member_count: pick(rng, &[3, 3, 3, 5]),
+            membership_change_interval: None,
+            is_version_3_5: false,
+            has_slow_election: false,
+            loss_per_mille: self.loss_per_mille.min(10),
+            stragglers_per_mille: self.stragglers_per_mille.min(10),
+            // `ShiftClocks` is left out. If the wall clock jumps back by the length of a
+            // suspension, no member can tell that it was suspended.
+            faults: vec![Kill, PowerOff, Isolate, OneWayPartition, SlowLinks, SlowDisk],
+            fault_interval: 60 * SECOND,
+            new_leader_fault_one_in: 20,
+            stall_interval: 10 * SECOND,
+            stall_max: 2 * SECOND,
+            ..self
         }
     }
 

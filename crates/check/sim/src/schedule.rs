@@ -5,6 +5,7 @@ use std::collections::BinaryHeap;
 
 use mainstay_types::MemberId;
 
+use crate::lease_scenarios::LeaseEvent;
 use crate::node::NodeEvent;
 use crate::ops::{ClientReply, OpId};
 use crate::plan::Time;
@@ -45,6 +46,8 @@ pub(crate) enum Event {
     Stall,
     /// The lease holder with this index renews its lease.
     LeaseHolder(usize),
+    /// A step of the scenarios of a lease seed.
+    Lease(LeaseEvent),
     /// Undoes an earlier fault.
     Repair(crate::faults::Repair),
     /// The operator requests the next membership change.

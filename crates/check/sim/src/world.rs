@@ -39,6 +39,8 @@ pub(crate) struct World {
     pub(crate) clients: Clients,
     pub(crate) auth_setup: AuthSetup,
     pub(crate) lease_holders: Vec<Option<LeaseHolder>>,
+    /// Time before which the lease scenarios start no further disturbance.
+    pub(crate) next_disturbance_time: Time,
     pub(crate) watchers: Vec<Watcher>,
     /// Number of member IDs that the operator has allocated.
     pub(crate) allocated_member_ids: u64,
@@ -59,7 +61,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, minutes: u64, bug: Option<Bug>, trace: bool) -> World {
         let mut rng = SimRng::new(seed);
-        let plan = RunPlan::random(&mut rng, minutes);
+        let plan = RunPlan::for_seed(seed, &mut rng, minutes);
         let mut ctx = SimContext::new(rng, plan, bug, trace);
         ctx.log(|| format!("{:?}", ctx.plan));
 
@@ -84,6 +86,7 @@ impl World {
         World {
             auth_setup: AuthSetup::default(),
             lease_holders: vec![None; ctx.plan.lease_holder_count],
+            next_disturbance_time: 0,
             recovery_start: ctx.plan.faults_end_time,
             ctx,
             nodes,
@@ -170,6 +173,7 @@ impl World {
             Event::Isolate(id) => self.isolate(id, 20 * SECOND),
             Event::Stall => self.inject_stall(),
             Event::LeaseHolder(holder) => self.run_lease_holder(holder),
+            Event::Lease(event) => self.handle_lease_event(event),
             Event::Repair(repair) => self.repair(repair),
             Event::Operator => self.run_operator(),
             Event::Figure8Timeout(timeout_id) => self.handle_figure8_timeout(timeout_id),

@@ -146,6 +146,12 @@ impl LeaseChecker {
         self.promises.get(&lease).map(|promise| promise.ttl)
     }
 
+    /// Returns the time before which a renewal must reach the leader to be certain to succeed.
+    pub(crate) fn renewal_deadline(&self, lease: i64) -> Option<Time> {
+        let promise = self.promises.get(&lease)?;
+        Some(promise.valid_until.saturating_sub(promise.clock_drift_margin()))
+    }
+
     /// Checks that a lease that has just been revoked did not expire too early.
     pub(crate) fn check_revocation(&mut self, lease: i64, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };

@@ -26,7 +26,7 @@ use super::server_state::ServerState;
 use super::{ExitReason, Node, NodeEvent, RunningNode, chunked_ranges, defrag};
 use crate::bug::Bug;
 use crate::ctx::SimContext;
-use crate::plan::{RunPlan, SECOND};
+use crate::plan::{LEASE_CHECKPOINT_INTERVAL, RunPlan, SECOND};
 
 /// Builds the runtime options of a member from the plan.
 pub(super) fn member_options(plan: &RunPlan, id: MemberId, bootstrap: Bootstrap) -> RuntimeOptions {
@@ -44,7 +44,9 @@ pub(super) fn member_options(plan: &RunPlan, id: MemberId, bootstrap: Bootstrap)
         disk_reserve_mib: 1,
         simple_token_ttl: None,
         limits: plan.limits,
-        lease_checkpoint_every: plan.has_lease_checkpoints.then_some(Duration::from_secs(2)),
+        lease_checkpoint_every: plan
+            .has_lease_checkpoints
+            .then_some(Duration::from_micros(LEASE_CHECKPOINT_INTERVAL)),
         tick: Duration::from_micros(plan.tick_interval),
         election_timeout: Duration::from_micros(plan.election_timeout()),
         pre_vote: plan.pre_vote,

@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 const EXTRA_SEEDS_MAX: u64 = 260;
 
 /// Counters that must be nonzero, to prove that the seeds exercise the situations they should test.
-const REQUIRED_EVENTS: [&str; 45] = [
+const REQUIRED_EVENTS: [&str; 48] = [
     "members stopped for lost entries",
     "members stopped for divergence",
     "fault: thread stalled",
@@ -41,6 +41,9 @@ const REQUIRED_EVENTS: [&str; 45] = [
     "members joined",
     "members removed",
     "leases expired",
+    "renewals at the last moment",
+    "late renewals",
+    "disturbances of leases",
     "events watched",
     "watchers overtaken by compactions",
     "watch streams moved",
