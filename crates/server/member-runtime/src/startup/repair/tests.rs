@@ -432,7 +432,8 @@ fn repair_fails_if_donor_has_not_applied_damaged_entry() {
     };
     let error =
         boot_with_donor(&disk, &lagging_donor).map(|_| ()).expect_err("no donor has the entry");
-    assert!(error.to_string().contains("only"), "{error}");
+    let BootError::NotRepaired { reason, .. } = error else { panic!("wrong error: {error}") };
+    assert_eq!(reason, format!("only {} is applied", lagging_donor.index));
 }
 
 /// The damaged log ends with a leader's snapshot, and the local database is far behind. The log may
