@@ -1,5 +1,6 @@
 //! The release from which this build must be able to upgrade (docs/reference/stability.md).
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -21,6 +22,11 @@ impl Release {
     pub(crate) fn build_etcd(&self) -> PathBuf {
         let commit = self.commit;
         let source_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("mainstay-{commit}"));
+        // Unpacking replaces every source file, which would break another test's running build.
+        let lock =
+            File::create(source_dir.with_extension("lock")).expect("Cargo's directory is writable");
+        lock.lock().expect("the file system supports locks");
+
         let script = r#"mkdir -p "$1"; git archive "$0" | tar -xC "$1"; cd "$1"
                     cargo build --locked --quiet --package mainstay-etcd --target-dir target"#;
         let mut build = Command::new("bash");
