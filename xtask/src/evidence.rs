@@ -1,7 +1,7 @@
 //! Runs the long checks of `.ci/evidence.yaml`, and generates the evidence page from their results.
 //!
 //! Each finished run is appended to [`RUNS_PATH`], so an interruption loses only the current check,
-//! and a later pass does not hide a failure.
+//! and a later pass does not hide a failure or the output that explains it.
 
 mod checks;
 mod page;
@@ -27,6 +27,12 @@ const PAGE_PATH: &str = "docs/development/evidence.md";
 const LOG_DIR: &str = "target/evidence";
 /// Start of the line in which `.ci/shipped` prints the checksum of the binaries.
 const CHECKSUM_PREFIX: &str = "checksum of the binaries: ";
+/// Number of lines that are kept from the end of a failed check's output.
+const LAST_LINES_KEPT: usize = 30;
+/// Number of lines that are kept of the first panic in that output.
+const PANIC_LINES_KEPT: usize = 5;
+/// Number of characters that are kept of each line.
+const LINE_CHARS_KEPT: usize = 400;
 
 /// The arguments of `evidence`.
 #[derive(Args, Default)]
@@ -132,6 +138,7 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
         seconds: 0,
         work: Vec::new(),
         outcome: Outcome::RanNothing,
+        output: Vec::new(),
     };
     if let Some(requirement) = find_unmet_requirement(root, table, check)? {
         run.outcome = Outcome::Needs(requirement);
@@ -158,7 +165,20 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
     } else if run.work.iter().all(|amount| amount.count > 0) {
         run.outcome = Outcome::Passed;
     }
+    if run.outcome.is_failure() {
+        run.output = excerpt_failure(&log);
+    }
     Ok(run)
+}
+
+/// Returns the last lines of `log`, preceded by its first panic. A test's message is often followed
+/// by the logs of its members and by other tests.
+fn excerpt_failure(log: &str) -> Vec<String> {
+    let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty()).collect();
+    let (earlier_lines, last_lines) = lines.split_at(lines.len().saturating_sub(LAST_LINES_KEPT));
+    let from_panic = earlier_lines.iter().skip_while(|line| !line.contains("panicked at"));
+    let kept_lines = from_panic.take(PANIC_LINES_KEPT).chain(last_lines);
+    kept_lines.map(|line| line.chars().take(LINE_CHARS_KEPT).collect()).collect()
 }
 
 /// Creates an empty log with a lock, which the processes of the check inherit.

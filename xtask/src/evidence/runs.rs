@@ -23,6 +23,10 @@ pub(super) struct Run {
     pub(super) seconds: u64,
     pub(super) work: Vec<WorkAmount>,
     pub(super) outcome: Outcome,
+    /// For a failure, the lines of the output that most likely explain it. The next run of the
+    /// check overwrites the full log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) output: Vec<String>,
 }
 
 /// The result of a [`Run`].

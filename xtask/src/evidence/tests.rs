@@ -104,6 +104,34 @@ fn resumed_run_repeats_only_failed_changed_and_named_checks() {
 
 #[test]
 #[ignore = "needs git"]
+fn output_of_failure_is_kept_after_later_pass() {
+    let command = "if [ ! -e target/ran ]; then touch target/ran; echo no leader >&2; exit 1; fi; echo 1 passed";
+    let repository = create_repository(&[check_with("flaky", command)]);
+    let root = repository.path();
+
+    run(root, &EvidenceArgs::default()).unwrap_err();
+    run(root, &EvidenceArgs::default()).unwrap();
+
+    let runs = runs::load(&root.join(RUNS_PATH)).unwrap();
+    assert_eq!(runs[0].output, ["no leader"]);
+    assert!(runs[1].output.is_empty());
+}
+
+#[test]
+fn excerpt_of_long_log_has_first_panic_and_last_lines() {
+    let member_log = "a member's line\n".repeat(100);
+    let long_line = "é".repeat(1000);
+    let log = format!("{member_log}test panicked at a.rs\nno leader\n{member_log}{long_line}\n\n");
+
+    let excerpt = excerpt_failure(&log);
+
+    assert_eq!(excerpt.len(), PANIC_LINES_KEPT + LAST_LINES_KEPT);
+    assert_eq!(excerpt[..2], ["test panicked at a.rs", "no leader"]);
+    assert_eq!(excerpt.last(), Some(&"é".repeat(LINE_CHARS_KEPT)));
+}
+
+#[test]
+#[ignore = "needs git"]
 fn missing_tool_does_not_hide_earlier_failure() {
     let mut checks = [check_with("failing", "false")];
     let repository = create_repository(&checks);
