@@ -90,6 +90,9 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
         let mut state = RestoreState::Requested;
         while let Some((step, next_state)) = next_step(request, state, observed)? {
             if self.consent.dry_run && !matches!(step, RestoreStep::Review(_)) {
+                if next_state == RestoreState::FoundFinished {
+                    return Err(RestoreRefusal::AlreadyRestored.into());
+                }
                 print_line("This was a dry run, so nothing was changed.");
                 return Ok(());
             }
@@ -134,7 +137,15 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
         self.has_changed |=
             matches!(step, RestoreStep::PutBack | RestoreStep::Record | RestoreStep::Start(_));
         match step {
-            RestoreStep::Review(intent) => self.target.review(intent, record),
+            RestoreStep::Review(intent) => {
+                if intent == RestoreIntent::Resume {
+                    print_line(
+                        "An interrupted restore of this backup has already started the cluster, \
+                         which keeps its writes since then.",
+                    );
+                }
+                self.target.review(intent, record)
+            }
             RestoreStep::Confirm(intent) => self.consent.confirm(format_question(intent)),
             RestoreStep::PutBack => self.target.put_back(expect_record()),
             RestoreStep::Record => self.write_record(),
@@ -227,10 +238,7 @@ fn format_question(intent: RestoreIntent) -> &'static str {
         RestoreIntent::Restore | RestoreIntent::Retry => {
             "Clients will lose all writes since the backup. Restore it?"
         }
-        RestoreIntent::Resume => {
-            "An interrupted restore has already started this cluster, which keeps its writes. \
-             Finish that restore?"
-        }
+        RestoreIntent::Resume => "Finish that restore?",
         RestoreIntent::Abort => "Abandon the restore, and put this data back?",
     }
 }

@@ -358,6 +358,10 @@ fn abort_is_refused_after_restored_member_has_served_and_was_set_aside() {
 
     host.systemctl("start");
     host.systemctl("stop");
+    let stdout = run_ok(host.restore_command().arg("--dry-run"));
+    assert!(stdout.contains("keeps its writes"), "{stdout}");
+
+    assert!(!run(&mut host.shell("mainstay-operator set-data-aside .")).status.success());
     run_ok(&mut host.shell("mainstay-operator set-data-aside data"));
     let stderr = to_string_lossy(&run(&mut host.restore_command_with("--abort")).stderr);
     assert!(stderr.contains("cannot return as it was"), "{stderr}");

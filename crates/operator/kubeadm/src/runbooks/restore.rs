@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use mainstay_restore::files::{format_now, none_if_not_found, write_atomically};
 use mainstay_restore::terminal::{print, print_line};
 use mainstay_restore::{
@@ -75,7 +75,15 @@ pub(super) fn set_data_aside(data_dir: &Path) -> Result<()> {
         Some(old_data) => {
             print_line(format_args!("The old data is in {}.", old_data.path().display()));
         }
-        None => print_line(format_args!("{} has no member.", data_dir.display())),
+        // The next step starts the member, which must not find its old data somewhere else.
+        None if dir.list_old_data().is_empty() => bail!(
+            "{} has no member. If the member keeps its data elsewhere, pass that directory. On a \
+             new disk, leave this command out",
+            data_dir.display()
+        ),
+        None => {
+            print_line(format_args!("The data in {} is already set aside.", data_dir.display()))
+        }
     }
     Ok(())
 }
