@@ -1,7 +1,8 @@
 //! Checks that members stay within their memory limit, and refuse nothing while memory is free.
 //!
-//! `free_memory` and `heavy` test one half each. `parity` tests both on random workloads, with
-//! upstream etcd as the control.
+//! `free_memory` and `heavy` test one half each. `parity` tests both in a cgroup, with upstream
+//! etcd as the control. These tests show that the meter tells the truth. The budget's rules are
+//! searched with seeds in `crates/net/connections/src/simulation.rs`.
 
 mod clients;
 mod container;

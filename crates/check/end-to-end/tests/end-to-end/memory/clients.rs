@@ -1,4 +1,4 @@
-//! The clients of a random workload. They return errors instead of panicking, because a member may
+//! The clients of a workload. They return errors instead of panicking, because a member may
 //! refuse them or be killed.
 
 use std::convert::Infallible;

@@ -41,18 +41,14 @@ pub(super) enum Service {
     Failed(anyhow::Error),
 }
 
-/// Runs `workload`, and gives up as soon as the member uses more than `allowed_mib`.
-pub(super) fn run_in_container(
-    kind: EtcdKind,
-    workload: &Workload,
-    allowed_mib: u64,
-    has_16_shards: bool,
-) -> Outcome {
+/// Runs `workload`, and gives up as soon as the member uses more than its limit.
+pub(super) fn run_in_container(kind: EtcdKind, workload: &Workload) -> Outcome {
+    let allowed_mib = workload.limit_mib;
     let directory = TestDirectory::new("memory-parity");
     let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"))
         .flag("--quota-backend-bytes=-1")
         .flag(LONG_ELECTION_TIMEOUT_FLAG);
-    let spec = LaunchSpec { uses_development_binary: has_16_shards, ..spec };
+    let spec = LaunchSpec { uses_development_binary: true, ..spec };
     let cgroup = MemoryCgroup::new("parity", workload.limit_mib << 20)
         .unwrap_or_else(|error| panic!("{error}"));
 
@@ -60,7 +56,7 @@ pub(super) fn run_in_container(
     let member_command = spec.command();
     let mut command = cgroup.command(member_command.get_program().as_ref());
     command.args(member_command.get_args());
-    if has_16_shards && matches!(kind, EtcdKind::Mainstay) {
+    if matches!(kind, EtcdKind::Mainstay) {
         command.env("LD_PRELOAD", preload_for_16_shards(&directory));
     }
     let process = EtcdProcess::spawn_with_log_file(command, &spec.log_path());

@@ -1,4 +1,4 @@
-//! Runs mixes of memory-hungry clients against members that are limited to 256 MiB each.
+//! Runs memory-hungry clients of every kind against members that are limited to 256 MiB each.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use mainstay_client::Client;
 use mainstay_end_to_end::cluster::ClusterSpec;
 use mainstay_end_to_end::{EtcdKind, TestDirectory, development_binary};
-use mainstay_env::Rng as _;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::grpc::{GrpcClient, grpc_frame};
 use mainstay_testing::{TIMEOUT, gate_or_soak, http};
@@ -40,7 +39,7 @@ enum HeavyWorkload {
     UnreadLists,
     UnreadWatches,
     /// Opens 10,000 streams in a soak test. Those take half of the memory, and cannot be made to
-    /// wait, so further calls of any client may be refused until this one is disconnected.
+    /// wait, so they may be refused or disconnected.
     OpenStreams,
     /// Interleaves puts that take half of the memory, and may therefore be refused or disconnected.
     ExcessiveWriters,
@@ -72,14 +71,10 @@ impl HeavyWorkload {
         ]
     };
 
-    /// Returns whether the workload can fill the memory to the levels at which calls fail.
+    /// Returns whether the workload's own puts may fail.
     fn is_excessive(self) -> bool {
         use HeavyWorkload::*;
-        match self {
-            ExcessiveWriters | ExcessivePreviousValues | IncompleteRequests => true,
-            OpenStreams => mainstay_testing::is_soak(),
-            _ => false,
-        }
+        matches!(self, ExcessiveWriters | ExcessivePreviousValues | IncompleteRequests)
     }
 }
 
@@ -184,7 +179,7 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
     match workload {
         HeavyWorkload::Writers => {
             let request = put_request("big".into(), 1_000_000, false);
-            return count_refusals(&put_concurrently(&client, gate_or_soak(2, 8), request).await);
+            return count_refusals(&put_concurrently(&client, gate_or_soak(2, 4), request).await);
         }
         HeavyWorkload::PreviousValues => {
             let request = put_request("big".into(), 500_000, true);
@@ -394,9 +389,9 @@ fn connection_whose_incomplete_requests_exceed_memory_limit_is_closed() {
 
 #[test]
 #[ignore = "soak: sends 1.5 GB"]
-fn soak_writers_keep_their_connections_while_open_streams_fill_memory() {
+fn soak_no_put_fails_while_open_streams_fill_memory() {
     use HeavyWorkload::*;
-    run_workload_mixes(1, &[vec![(OpenStreams, 3), (Writers, 96), (Transactions, 30)]]);
+    run_workload_mixes(1, &[vec![(OpenStreams, 3), (Writers, 192), (Transactions, 30)]]);
 }
 
 /// The request timeout of a member with default flags.
@@ -407,7 +402,7 @@ const LIGHT_CLIENT_LATENCY_MAX: Duration = Duration::from_secs(7);
 #[ignore = "soak: sends 2 GB"]
 fn soak_light_client_meets_default_timeout_during_and_after_excessive_writers() {
     let excessive_writers = vec![(HeavyWorkload::ExcessiveWriters, 3)];
-    let ordinary_writers = vec![(HeavyWorkload::Writers, 96), (HeavyWorkload::Lists, 6)];
+    let ordinary_writers = vec![(HeavyWorkload::Writers, 192), (HeavyWorkload::Lists, 6)];
     for outcome in run_workload_mixes(1, &[excessive_writers, ordinary_writers]) {
         assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
     }
@@ -425,14 +420,13 @@ fn soak_most_puts_with_previous_values_succeed_and_light_client_meets_default_ti
     }
 }
 
+/// The light client is on the leader or on a follower, whose other clients queue hundreds of megabytes.
 #[test]
-#[ignore = "soak: takes minutes"]
-fn soak_random_heavy_workload_mixes_stay_within_memory_limit() {
-    let mut rng = mainstay_env_os::OsRng::new();
-    let mut pick_workload =
-        |_| HeavyWorkload::MIXED[(rng.next_u64() % HeavyWorkload::MIXED.len() as u64) as usize];
-    for member_count in [1, 3] {
-        let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick_workload).collect()).collect();
-        run_workload_mixes(member_count, &mixes);
+#[ignore = "soak: sends 1 GB"]
+fn soak_light_client_does_not_wait_for_backlog_of_others() {
+    use HeavyWorkload::*;
+    let mix = vec![(UnreadLists, 3), (Writers, 96), (Lists, 24), (JsonWriters, 60)];
+    for outcome in run_workload_mixes(3, &[mix]) {
+        assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
     }
 }

@@ -1,77 +1,72 @@
-//! Runs the same random workloads against upstream etcd and Mainstay, in cgroups of the same size.
+//! Runs the same workloads against upstream etcd and Mainstay, in cgroups of the same size.
 //!
-//! A workload is *comparable* if upstream etcd serves it with an eighth of the container to spare.
-//! Mainstay must then serve it too. In other workloads it may refuse or disconnect heavy clients,
-//! but must survive, keep serving a light client, and leave no client hanging.
-//!
-//! `MAINSTAY_SEED` repeats the requests of one workload, but not their timing. With an odd seed,
-//! Mainstay runs 16 shards, which needs the development build.
-
-use std::time::{Duration, Instant};
+//! Mainstay must serve whatever upstream etcd serves there. With a workload that no member could hold,
+//! it must survive and keep serving a light client. Mainstay runs 16 shards, whose heaps waste the
+//! most memory, and that needs the development build.
 
 use mainstay_end_to_end::EtcdKind;
-use mainstay_env::Rng as _;
-use mainstay_testing::is_soak;
 
-use super::container::{Outcome, Service, run_in_container};
+use super::container::{Service, run_in_container};
+use super::link::ClientLink;
 use super::support::raise_descriptor_limit;
-use super::workload::Workload;
+use super::workload::{ClientGroup, DiskBehavior, Operation, Workload};
 
-/// No workload starts after this time.
-const RUN_DURATION: Duration = Duration::from_secs(240);
+const LIMIT_MIB: u64 = 256;
+const SLOW_LINK: ClientLink = ClientLink::Slow { bytes_per_second: 500_000 };
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    /// The workload is comparable, and Mainstay served it.
-    Matched,
-    /// The workload is not comparable, and Mainstay withstood it.
-    Survived,
-    TooSlow,
-    Failed,
+/// Each group has its operation, its link, and the numbers of connections, calls, keys and bytes in a
+/// value.
+fn create_workload(disk: DiskBehavior, groups: &[(Operation, ClientLink, [usize; 4])]) -> Workload {
+    let to_group = |(id, &(operation, link, sizes)): (usize, &(_, _, [usize; 4]))| {
+        let [connection_count, call_count, key_count, value_bytes] = sizes;
+        ClientGroup { id, operation, link, connection_count, call_count, key_count, value_bytes }
+    };
+    Workload {
+        limit_mib: LIMIT_MIB,
+        disk,
+        groups: groups.iter().enumerate().map(to_group).collect(),
+    }
 }
 
-fn judge(upstream: &Outcome, mainstay: &Outcome) -> Verdict {
-    // This leaves time for a debug build, but not for waiting until a frozen reader is closed.
-    let allowed_duration = 3 * upstream.duration + Duration::from_secs(10);
-    let is_too_slow = is_soak() && mainstay.duration > allowed_duration;
-    match (&upstream.service, &mainstay.service) {
-        (Service::Complete, Service::Complete) if is_too_slow => Verdict::TooSlow,
-        (Service::Complete, Service::Complete) => Verdict::Matched,
-        (Service::Complete, _) | (_, Service::Failed(_)) => Verdict::Failed,
-        _ => Verdict::Survived,
+#[expect(clippy::print_stdout, reason = "a soak test reports its measurements")]
+fn assert_served(kind: EtcdKind, workload: &Workload) {
+    raise_descriptor_limit();
+    let outcome = run_in_container(kind, workload);
+    println!("{workload} | {kind:?}: {outcome}");
+    assert!(matches!(outcome.service, Service::Complete), "{workload} | {kind:?}: {outcome}");
+}
+
+#[test]
+#[ignore = "soak: needs root for cgroups"]
+fn soak_workloads_that_upstream_serves_are_served() {
+    use ClientLink::{Direct, Distant, Frozen};
+    use Operation::*;
+
+    let writes = [
+        (Put, Direct, [8, 16, 1, 1_000_000]),
+        (Txn, SLOW_LINK, [8, 8, 40, 8_000]),
+        (Delete, Distant, [1, 1, 4_000, 1_000]),
+    ];
+    let reads = [
+        (List, Frozen, [8, 8, 20, 100_000]),
+        (Idle, Direct, [1_000, 1_000, 1, 1]),
+        (FilteredTxn, Direct, [1, 1, 500, 8_000]),
+    ];
+    let watches =
+        [(WatchPuts, SLOW_LINK, [8, 8, 8, 100_000]), (WatchDelete, Frozen, [8, 8, 1_000, 1_000])];
+    for workload in [
+        create_workload(DiskBehavior::Stalled, &writes),
+        create_workload(DiskBehavior::Healthy, &reads),
+        create_workload(DiskBehavior::SlowDatabase, &watches),
+    ] {
+        assert_served(EtcdKind::Upstream, &workload);
+        assert_served(EtcdKind::Mainstay, &workload);
     }
 }
 
 #[test]
-#[ignore = "soak: takes five minutes, and needs root for cgroups"]
-fn soak_random_workloads_that_upstream_serves_are_served_and_none_kills_member() {
-    raise_descriptor_limit();
-    let replayed_seed: Option<u64> =
-        std::env::var("MAINSTAY_SEED").ok().map(|seed| seed.parse().expect("the seed is a number"));
-    let seeds = match replayed_seed {
-        Some(seed) => seed..=seed,
-        None => mainstay_env_os::OsRng::new().next_u64() % 1_000_000..=u64::MAX,
-    };
-
-    let start_time = Instant::now();
-    let mut comparable_count = 0;
-    let mut failed_seeds = Vec::new();
-    for seed in seeds.take_while(|_| start_time.elapsed() < RUN_DURATION) {
-        let workload = Workload::generate(seed);
-        let has_16_shards = seed % 2 == 1;
-        let run = |kind, allowed_mib| run_in_container(kind, &workload, allowed_mib, has_16_shards);
-        let upstream = run(EtcdKind::Upstream, workload.limit_mib * 7 / 8);
-        let mainstay = run(EtcdKind::Mainstay, workload.limit_mib);
-
-        let verdict = judge(&upstream, &mainstay);
-        println!("seed {seed}: {verdict:?} | {workload} | etcd: {upstream} | Mainstay: {mainstay}");
-        match verdict {
-            Verdict::Matched => comparable_count += 1,
-            Verdict::Survived => {}
-            Verdict::TooSlow | Verdict::Failed => failed_seeds.push(seed),
-        }
-    }
-
-    assert!(failed_seeds.is_empty(), "to replay, set MAINSTAY_SEED to one of {failed_seeds:?}");
-    assert!(comparable_count > 0 || replayed_seed.is_some(), "no workload was comparable");
+#[ignore = "soak: needs root for cgroups"]
+fn soak_puts_that_exceed_container_are_served_after_disk_stall() {
+    let puts = [(Operation::Put, ClientLink::Direct, [100, 320, 1, 1_000_000])];
+    assert_served(EtcdKind::Mainstay, &create_workload(DiskBehavior::Stalled, &puts));
 }
