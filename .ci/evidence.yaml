@@ -108,6 +108,14 @@ sections:
         claim: The loom checks find every planted race
         command: .ci/sync-bugs
         work: {detections: '^found '}
+      - name: memory-seeds
+        claim: The [memory budget](../design/memory.md#how-it-is-checked) keeps its promises to simulated clients
+        command: MAINSTAY_SOAK=1 cargo test -p mainstay-connections --lib budget_keeps -- --nocapture
+        work: {seeds: '^ +seeds: (\d+),'}
+      - name: planted-memory-bugs
+        claim: That simulation finds every planted bug
+        command: .ci/memory-bugs
+        work: {detections: '^found '}
 
   - title: Crashes, damage and hostile input
     text: |

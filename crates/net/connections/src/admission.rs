@@ -27,7 +27,8 @@ use mainstay_limits::memory::{
     ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation, PendingReservation, STALL_TICKS,
 };
 use mainstay_types::limits::{
-    CLIENT_PROGRESS_BYTES_MIN, CONNECTION_BYTES, RESET_CALLS_MAX, UNTRUSTED_GUARANTEED_BYTES,
+    CLIENT_PROGRESS_BYTES_MIN, CONNECTION_BYTES, RESET_CALLS_MAX, SMALL_MESSAGE_BYTES_MAX,
+    UNTRUSTED_GUARANTEED_BYTES,
 };
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -419,6 +420,15 @@ impl ConnectionAdmission {
         if is_buffered {
             incoming.record_buffered(bytes);
         }
+    }
+
+    /// Returns whether a call must run after a DATA frame of `len` bytes, because it determines how
+    /// much more may be read.
+    pub(crate) fn must_yield_after_frame(&self, len: usize) -> bool {
+        len > SMALL_MESSAGE_BYTES_MAX
+            && (self.is_throttled()
+                || !self.client.budget().has_room_for_requests()
+                || self.incoming.borrow().is_taking_turns())
     }
 
     /// Charges buffered data or new calls to an untrusted connection, unless authentication is

@@ -355,11 +355,7 @@ impl FrameCounter {
             DATA if payload_len > 0 => {
                 admission.charge_buffered_bytes(FRAME_OVERHEAD_BYTES + payload_len);
                 admission.record_request_data(payload_len, true);
-                let is_restricted = admission.is_throttled()
-                    || !admission.client().budget().has_room_for_requests()
-                    || admission.incoming.borrow().is_taking_turns();
-                if is_restricted && payload_len > SMALL_MESSAGE_BYTES_MAX {
-                    // Let the call run, because it determines how much more may be read.
+                if admission.must_yield_after_frame(payload_len) {
                     self.frames_in_poll = FRAMES_PER_POLL_MAX;
                 }
                 return Ok(());

@@ -37,6 +37,8 @@ mod raft_handler;
 mod request_body;
 mod rewind;
 mod shutdown;
+#[cfg(test)]
+mod simulation;
 mod socket;
 
 use std::pin::Pin;

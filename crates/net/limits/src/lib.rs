@@ -1,4 +1,5 @@
-//! The [memory] budget, and the table of all limits that can cause a client to be rejected.
+//! The [memory] budget, the [window of proposals](proposal_window), and the table of all limits
+//! that can cause a client to be rejected.
 //!
 //! Start reading at [`Limit`]. Its table defines the names for the `--limits` flag, the `reason`
 //! labels of `mainstay_refusals_total`, and what is logged on a rejection.
@@ -8,6 +9,7 @@
 //! The crate only does the accounting. It must not know about sockets, protocols or services.
 
 pub mod memory;
+pub mod proposal_window;
 
 use std::str::FromStr;
 use std::sync::Arc;

@@ -16,25 +16,28 @@
 //! - Merged reservations have the same client and account. Otherwise their bytes would be returned
 //!   to an account that was never charged for them.
 
+mod fair_queue;
 mod gauge;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_sync::WaiterCounts;
 use mainstay_types::format_bytes;
-use mainstay_types::limits::{CLIENT_PROGRESS_BYTES_MIN, SMALL_RESERVATION_BYTES_MAX};
+use mainstay_types::limits::{
+    CLIENT_PROGRESS_BYTES_MIN, SHRUNK_LIMIT_BYTES_MIN, SMALL_RESERVATION_BYTES_MAX,
+};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
 use crate::{ClientLimits, Limit};
+use fair_queue::FairQueue;
+pub use fair_queue::PendingReservation;
 pub use gauge::MemoryMeter;
 use gauge::{Gauge, Level};
 
@@ -132,34 +135,6 @@ pub struct MemoryBudget {
     next_client_id: AtomicUsize,
 }
 
-/// Self-clocked fair queueing (Golestani, 1994): waiting clients receive equal shares of bytes, and
-/// each client's reservations are granted in order.
-#[derive(Debug, Default)]
-struct FairQueue {
-    waiters: BTreeMap<QueuePosition, MemoryWaiter>,
-    /// The [`QueuePosition::finish_tag`] of the most recently served waiter.
-    virtual_time: usize,
-    arrival_count: usize,
-}
-
-/// The sort key of a waiter. The field order matters: arrival only breaks ties.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct QueuePosition {
-    /// The virtual time, measured in bytes, at which the waiter is due to be served.
-    finish_tag: usize,
-    arrival_number: usize,
-}
-
-type GrantResult = Result<MemoryReservation, ReservationTooLarge>;
-
-#[derive(Debug)]
-struct MemoryWaiter {
-    client: ClientBudget,
-    bytes: usize,
-    arrival_tick: usize,
-    sender: oneshot::Sender<GrantResult>,
-}
-
 impl MemoryBudget {
     /// Creates the budget of a member. The caller must keep calling [`MemoryBudget::tick`].
     pub fn new(client_limits: Arc<ClientLimits>, meter: Box<dyn MemoryMeter>) -> MemoryBudget {
@@ -239,6 +214,17 @@ impl MemoryBudget {
         self.gauge.free_bytes(Level::Pressure)
     }
 
+    /// Returns the size in bytes up to which a queue inside the member may grow now: half of the free
+    /// memory. A growing queue lowers its own allowance, so all queues together never use that up.
+    pub fn queue_allowance(&self) -> u64 {
+        (self.free_bytes() as u64 / 2).max(self.min_queue_allowance())
+    }
+
+    /// Returns the [`MemoryBudget::queue_allowance`] of a member that has no free memory.
+    pub fn min_queue_allowance(&self) -> u64 {
+        (self.guaranteed_bytes() as u64).max(SHRUNK_LIMIT_BYTES_MIN)
+    }
+
     /// Returns whether large requests and responses have to wait.
     pub fn is_under_pressure(&self) -> bool {
         self.free_bytes() == 0
@@ -255,12 +241,6 @@ impl MemoryBudget {
         if new_bytes != old_bytes {
             self.expected_bytes.fetch_add(new_bytes.wrapping_sub(old_bytes), Relaxed);
         }
-    }
-
-    /// Returns whether more requests are arriving than the guaranteed memory can take.
-    fn has_request_backlog(&self) -> bool {
-        !self.is_guaranteed(MemoryAccount::Incoming, 0)
-            || self.waiter_count(MemoryAccount::Requests) > 0
     }
 
     /// Returns whether even small reservations are granted only to light clients.
@@ -375,7 +355,8 @@ impl MemoryBudget {
             let tick = budget.tick_count.fetch_add(1, Relaxed);
             budget.update_established_bytes();
             budget.close_largest_connections();
-            budget.serve_queues(|waiter| tick >= waiter.arrival_tick + TICKS_BEFORE_REFUSAL);
+            budget.serve_light_clients();
+            budget.serve_queues(|arrival_tick| tick >= arrival_tick + TICKS_BEFORE_REFUSAL);
             is_memory_short |= budget.is_contended(MemoryAccount::Responses);
         }
 
@@ -397,23 +378,19 @@ impl MemoryBudget {
         let mut connections = self.live_clients();
         connections.retain(|client| client.0.task.lock().waker.is_some());
         // Connections that are already closing come first, because they are about to free their
-        // memory. Among equals, the newest is closed.
+        // memory, which can take a busy shard several ticks. Among equals, the newest is closed.
         connections.sort_by_cached_key(|client| {
             Reverse((client.is_closed(), client.total_bytes(), client.0.id))
         });
 
         let mut held_bytes: usize = connections.iter().map(ClientBudget::total_bytes).sum();
         for connection in connections {
-            if excess_bytes == 0 {
+            // If the member's own data fills the memory, closing its last clients would not help,
+            // unless their incomplete requests keep all others waiting.
+            let is_futile =
+                held_bytes <= 3 * self.guaranteed_bytes() && !self.is_filled_by_requests();
+            if excess_bytes == 0 || is_futile {
                 break;
-            }
-            // If the member's own data fills the memory, closing its last clients would not help.
-            // But a client that is still sending may have megabytes more in its socket.
-            let is_sending = connection.reserved_bytes(MemoryAccount::Incoming) > 0;
-            if held_bytes <= 3 * self.guaranteed_bytes()
-                && !(is_sending && self.has_request_backlog())
-            {
-                continue;
             }
 
             held_bytes = held_bytes.saturating_sub(connection.total_bytes());
@@ -442,43 +419,6 @@ impl MemoryBudget {
                     <= self.gauge.free_bytes(level)
             }
             _ => bytes <= self.gauge.free_bytes(level),
-        }
-    }
-
-    fn grant_queued_reservations(&self) {
-        // Between ticks, a measurement includes memory that has already been freed.
-        self.serve_queues(|_| !self.gauge.has_meter());
-    }
-
-    /// Grants queued reservations in order while they fit. Fails those that are too large, if
-    /// `may_refuse` allows it.
-    fn serve_queues(&self, may_refuse: impl Fn(&MemoryWaiter) -> bool) {
-        let mut queues = self.queues.lock();
-        let mut results = Vec::new();
-
-        // Responses come first, because they complete calls.
-        for (account, queue) in MemoryAccount::ALL.into_iter().zip(&mut *queues).rev() {
-            while let Some(head) = queue.waiters.first_entry() {
-                let MemoryWaiter { ref client, bytes, .. } = *head.get();
-                let level = client.allowed_level(account, bytes);
-                let result = match client.try_reserve_up_to(account, bytes, level) {
-                    Some(reservation) => Ok(reservation),
-                    None if may_refuse(head.get()) && bytes > self.max_reservation_bytes() => {
-                        Err(self.too_large_error(bytes))
-                    }
-                    None => break,
-                };
-
-                queue.virtual_time = queue.virtual_time.max(head.key().finish_tag);
-                results.push((head.remove(), result));
-            }
-            self.queue_lengths.set(account as usize, queue.waiters.len());
-        }
-
-        // Unlock first: if a receiver is gone, dropping its reservation takes the lock again.
-        drop(queues);
-        for (waiter, result) in results {
-            let _ = waiter.sender.send(result);
         }
     }
 
@@ -566,13 +506,19 @@ impl ClientBudget {
         self.usage(account).bytes.load(Relaxed)
     }
 
-    fn total_bytes(&self) -> usize {
+    /// Returns the bytes that the client has reserved in all accounts.
+    pub fn total_bytes(&self) -> usize {
         MemoryAccount::ALL.into_iter().map(|account| self.reserved_bytes(account)).sum()
     }
 
     /// Returns whether the client would be light in `account` with another `bytes`.
     pub fn is_light(&self, account: MemoryAccount, bytes: usize) -> bool {
         self.reserved_bytes(account).saturating_add(bytes) <= LIGHT_CLIENT_BYTES_MAX
+    }
+
+    /// Returns whether the client has so few and such small requests that they cannot be a backlog.
+    pub fn is_light_writer(&self) -> bool {
+        self.is_light(MemoryAccount::Requests, 0) && self.is_light(MemoryAccount::Calls, 0)
     }
 
     /// Returns how far a reservation of `bytes` may fill the memory. Heavy clients stop earlier, so
@@ -667,48 +613,6 @@ impl ClientBudget {
         self.reserve_or_queue(account, bytes, true)
     }
 
-    fn reserve_or_queue(
-        &self,
-        account: MemoryAccount,
-        bytes: usize,
-        is_first: bool,
-    ) -> PendingReservation {
-        let budget = self.budget();
-        let (sender, receiver) = oneshot::channel();
-        let mut future =
-            PendingReservation { client: self.clone(), account, position: None, receiver };
-
-        match self.try_reserve(account, bytes) {
-            Some(reservation) => {
-                let _ = sender.send(Ok(reservation));
-            }
-            None if bytes > budget.pressure_threshold() => {
-                let _ = sender.send(Err(budget.too_large_error(bytes)));
-            }
-            None => {
-                let mut queues = budget.queues.lock();
-                let queue = &mut queues[account as usize];
-                let last_finish_tag = &self.usage(account).last_finish_tag;
-                let finish_tag = last_finish_tag.load(Relaxed).max(queue.virtual_time) + bytes;
-                last_finish_tag.store(finish_tag, Relaxed);
-
-                queue.arrival_count += 1;
-                let finish_tag = if is_first { 0 } else { finish_tag };
-                let position = QueuePosition { finish_tag, arrival_number: queue.arrival_count };
-                future.position = Some(position);
-                let arrival_tick = budget.tick_count.load(Relaxed);
-                let waiter = MemoryWaiter { client: self.clone(), bytes, arrival_tick, sender };
-                queue.waiters.insert(position, waiter);
-                budget.queue_lengths.set(account as usize, queue.waiters.len());
-                drop(queues);
-
-                // Memory may have been released after `try_reserve` but before we were queued.
-                budget.grant_queued_reservations();
-            }
-        }
-        future
-    }
-
     /// Records that the client sent or read `bytes` for its reservations in `account`.
     pub fn record_progress(&self, account: MemoryAccount, bytes: usize) {
         self.usage(account).transferred_bytes.fetch_add(bytes, Relaxed);
@@ -784,42 +688,6 @@ impl ClientBudget {
 impl Drop for ClientState {
     fn drop(&mut self) {
         self.budget.clients.lock().remove(&self.id);
-    }
-}
-
-/// The future returned by [`ClientBudget::reserve`]. Dropping it cancels the reservation.
-#[derive(Debug)]
-pub struct PendingReservation {
-    client: ClientBudget,
-    account: MemoryAccount,
-    position: Option<QueuePosition>,
-    receiver: oneshot::Receiver<GrantResult>,
-}
-
-impl Future for PendingReservation {
-    type Output = GrantResult;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<GrantResult> {
-        let receive_result = std::task::ready!(Pin::new(&mut self.receiver).poll(cx));
-        self.position = None;
-
-        let result = receive_result.expect("a live waiter is never dequeued without a result");
-        if result.is_err() {
-            self.client.record_refusal(Limit::Memory);
-        }
-        Poll::Ready(result)
-    }
-}
-
-impl Drop for PendingReservation {
-    fn drop(&mut self) {
-        if let Some(position) = self.position {
-            let budget = self.client.budget();
-            let waiter = budget.queues.lock()[self.account as usize].waiters.remove(&position);
-            drop(waiter);
-            // The reservations queued after this one may fit.
-            budget.grant_queued_reservations();
-        }
     }
 }
 

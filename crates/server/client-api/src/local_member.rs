@@ -102,7 +102,7 @@ fn unexpected_reply<T>(reply: ApplyReply) -> Result<T, Status> {
 macro_rules! propose {
     ($self:ident, $kind:ident, $authorized:expr) => {{
         let authorized = &$authorized;
-        let proposal = $self.handle.with_patience(authorized.patience).propose_as(
+        let proposal = $self.handle_for(authorized).propose_as(
             authorized.identity(),
             RequestField::$kind,
             &**authorized,
@@ -118,7 +118,7 @@ macro_rules! propose {
 macro_rules! propose_kv_write {
     ($self:ident, $kind:ident, $authorized:expr) => {{
         let authorized = &$authorized;
-        let proposal = $self.handle.with_patience(authorized.patience).propose_as(
+        let proposal = $self.handle_for(authorized).propose_as(
             authorized.identity(),
             RequestField::$kind,
             &**authorized,
@@ -631,13 +631,18 @@ impl LocalMember {
         propose_kv_write!(self, Txn, request)
     }
 
+    /// Returns a handle that treats proposals as the client of `request` needs it.
+    fn handle_for<T>(&self, request: &Authorized<T>) -> MemberHandle {
+        self.handle.with_patience(request.patience).with_light_client(request.is_from_light_client)
+    }
+
     /// Proposes a compaction. If `physical` is set, waits until the compacted rows are removed from
     /// the database file.
     pub(crate) async fn compact(
         &self,
         request: Authorized<pb::CompactionRequest>,
     ) -> Result<pb::CompactionResponse, Status> {
-        let handle = self.handle.with_patience(request.patience);
+        let handle = self.handle_for(&request);
         let compaction = handle.compact(request.identity(), &request);
         let reply = match compaction.await.map_err(IntoStatus::into_status)? {
             ApplyReply::Compaction(reply) => reply,
@@ -655,7 +660,7 @@ impl LocalMember {
         &self,
         request: Authorized<pb::LeaseGrantRequest>,
     ) -> Result<pb::LeaseGrantResponse, Status> {
-        let handle = self.handle.with_patience(request.patience);
+        let handle = self.handle_for(&request);
         let (mut request, auth_info) = request.into_parts();
         if request.id == 0 {
             request.id = self.handle.next_lease_id().0;

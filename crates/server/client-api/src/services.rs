@@ -148,6 +148,7 @@ impl Services {
 
         let mut caller = self.identify(call).await?;
         caller.patience = call.patience(self.member().request_timeout());
+        caller.is_light = call.client.admission.client().is_light_writer();
         if let Some(pending_record) = pending_record {
             pending_record.set_caller(&caller);
         }
@@ -174,6 +175,7 @@ impl Services {
     ) -> Result<Authorized<T>, Status> {
         let mut request = authz::authorize(self.member(), caller, request).await?;
         request.patience = caller.patience;
+        request.is_from_light_client = caller.is_light;
         Ok(request)
     }
 

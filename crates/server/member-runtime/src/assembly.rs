@@ -8,12 +8,13 @@ use mainstay_apply::quota::Quota;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
 use mainstay_lease::LeaseTimerOptions;
-use mainstay_raft_node::RaftNode;
+use mainstay_limits::proposal_window::ProposalWindow;
+use mainstay_raft_node::{MAINTENANCE_BYTES_MAX, RaftNode};
 use mainstay_sync::queue::{Receiver, Sender, bounded};
 use mainstay_types::limits::PROPOSALS_WAITING_MAX;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
-use crate::admission::Admission;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::{ApplyCommand, ApplyHandle};
 use crate::apply::published_state::PublishedState;
@@ -180,7 +181,8 @@ impl AssembledMember {
                 .map(|ttl| SimpleTokens::new(ttl, Arc::clone(options.memory.client_limits()))),
             backend,
             pending_proposals: PendingProposals::new(),
-            admission: Admission::new(options.limits.proposals, Arc::clone(&options.memory)),
+            proposal_window: create_proposal_window(&options),
+            read_permits: Semaphore::new(PROPOSALS_WAITING_MAX / 4),
             consensus: raft_lock,
             log,
             apply,
@@ -342,4 +344,9 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         }),
         limit: batch_limit(&shared.options),
     }
+}
+
+fn create_proposal_window(options: &RuntimeOptions) -> ProposalWindow {
+    let memory = Arc::clone(&options.memory);
+    ProposalWindow::new(options.limits.proposals, MAINTENANCE_BYTES_MAX, memory)
 }

@@ -40,7 +40,6 @@ use mainstay_sync::queue::Receiver;
 use mainstay_types::MemberId;
 
 use crate::hooks::SafetyStep;
-use crate::options::queue_allowance;
 use crate::peers::auth_barrier::AuthBarrier;
 use crate::peers::transport::DbCopy;
 use crate::request::RequestError;
@@ -358,7 +357,7 @@ impl Consensus {
 
     fn tick(&mut self, now: Duration) {
         self.count_late_heartbeats(now);
-        self.feed(RaftInput::QueueAllowance(queue_allowance(&self.shared.options.memory)));
+        self.feed(RaftInput::QueueAllowance(self.shared.options.memory.queue_allowance()));
         self.feed(RaftInput::DiskFull(self.shared.space.is_full()));
         self.feed(RaftInput::Tick);
         self.shared

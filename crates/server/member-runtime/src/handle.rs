@@ -18,6 +18,7 @@ use mainstay_apply::{Alarms, ApplyReply, AuthInfo};
 use mainstay_backend::Backend;
 use mainstay_failpoints::fail_value;
 use mainstay_limits::Limit;
+use mainstay_limits::proposal_window::{ProposalPermit, ProposalRoute, ProposalSize};
 use mainstay_membership::Membership;
 use mainstay_mvcc::{KvHash, MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
@@ -26,7 +27,6 @@ use mainstay_types::{Index, MemberId, Term, Version};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
-use crate::admission::{ProposalPermit, ProposalRoute};
 use crate::apply::view_slot::ViewSummary;
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::delays::RecentDelays;
@@ -83,13 +83,15 @@ struct QueuedProposal {
     _permit: ProposalPermit,
 }
 
-/// A proposal that was just encoded.
+/// A proposal that was just started.
 enum NewProposal {
     Queued(QueuedProposal),
-    /// The proposal window is full, so the proposal has not been queued yet.
+    /// The proposal window is full, so the proposal has not been queued yet. It is encoded again
+    /// afterwards, because a copy of every waiting request would double their memory.
     Blocked {
         id: u64,
-        data: Bytes,
+        size: ProposalSize,
+        encode: Box<dyn FnOnce() -> Bytes + Send>,
     },
 }
 
@@ -116,11 +118,13 @@ pub struct MemberHandle {
     pub(crate) shared: Arc<Shared>,
     /// See [`MemberHandle::with_patience`].
     patience: Option<Duration>,
+    /// See [`MemberHandle::with_light_client`].
+    is_client_light: bool,
 }
 
 impl MemberHandle {
     pub(crate) fn new(shared: Arc<Shared>) -> MemberHandle {
-        MemberHandle { shared, patience: None }
+        MemberHandle { shared, patience: None, is_client_light: false }
     }
 
     /// Returns a handle for a client that can use another member, if `patience` is set.
@@ -129,7 +133,14 @@ impl MemberHandle {
     /// reads. They fail with `TurnedAway` once they have waited for `patience`.
     #[must_use]
     pub fn with_patience(&self, patience: Option<Duration>) -> MemberHandle {
-        MemberHandle { shared: Arc::clone(&self.shared), patience }
+        MemberHandle { patience, ..self.clone() }
+    }
+
+    /// Sets whether the handle's proposals may use the part of the window that is kept for light
+    /// clients.
+    #[must_use]
+    pub fn with_light_client(self, is_client_light: bool) -> MemberHandle {
+        MemberHandle { is_client_light, ..self }
     }
 
     /// Returns a receiver of the reason why this member is unavailable, if it is.
@@ -241,13 +252,14 @@ impl MemberHandle {
         }
 
         let start = self.shared.clock.now();
-        let admission = &self.shared.admission;
-        let _permit = match admission.try_admit_read() {
-            Some(permit) => permit,
+        let permits = &self.shared.read_permits;
+        let _permit = match permits.try_acquire() {
+            Ok(permit) => permit,
             // Boxed so that this rare path does not enlarge the future of every read.
-            None => Box::pin(tokio::time::timeout(self.request_timeout(), admission.admit_read()))
+            Err(_) => Box::pin(tokio::time::timeout(self.request_timeout(), permits.acquire()))
                 .await
-                .map_err(|_| self.classify_timeout(start))?,
+                .map_err(|_| self.classify_timeout(start))?
+                .expect("the semaphore is never closed"),
         };
 
         let (mut reply_sender, reply_receiver) = ReadReplySender::new();
@@ -291,7 +303,7 @@ impl MemberHandle {
     ///
     /// # Errors
     /// Fails in the same cases as [`MemberHandle::propose_as`].
-    pub fn propose<M: Message>(
+    pub fn propose<M: Message + Clone + 'static>(
         &self,
         field: RequestField,
         message: &M,
@@ -300,15 +312,14 @@ impl MemberHandle {
     }
 
     /// Proposes a request on behalf of a user, and waits until it is applied locally. Permissions
-    /// are checked when the request is applied. The entry is encoded before this function returns,
-    /// so that the future does not hold the request.
+    /// are checked when the request is applied. The future does not borrow the request.
     ///
     /// # Errors
     /// Returns `Apply` if the state machine rejects the request, `TooLarge` if it exceeds
     /// `--max-request-bytes`, and `TooManyRequests` if the member is overloaded. `NotProposed` and
     /// `TurnedAway` mean that the request never takes effect. After a timeout error or `Stopped`,
     /// it still may.
-    pub fn propose_as<M: Message>(
+    pub fn propose_as<M: Message + Clone + 'static>(
         &self,
         auth_info: &AuthInfo,
         field: RequestField,
@@ -375,7 +386,7 @@ impl MemberHandle {
             && finished_revision.is_none_or(|finished_revision| finished_revision < revision)
     }
 
-    fn start_proposal<M: Message>(
+    fn start_proposal<M: Message + Clone + 'static>(
         &self,
         auth_info: &AuthInfo,
         field: RequestField,
@@ -387,22 +398,27 @@ impl MemberHandle {
             return Err(RequestError::TooLarge);
         }
 
-        let route = self.proposal_route(&data);
-        match self.shared.admission.try_admit_proposal(data.len(), route) {
-            Some(permit) => self.queue_proposal(id, data, route, permit).map(NewProposal::Queued),
-            None => Ok(NewProposal::Blocked { id, data }),
+        let size = self.measure_proposal(&data);
+        if let Some(permit) = self.shared.proposal_window.try_admit(size) {
+            return self.queue_proposal(id, data, size.route, permit).map(NewProposal::Queued);
         }
+
+        // The clone shares the keys and values.
+        let (auth_info, message) = (auth_info.clone(), message.clone());
+        let encode = Box::new(move || encode_request(id, &auth_info, field, &message));
+        Ok(NewProposal::Blocked { id, size, encode })
     }
 
-    fn proposal_route(&self, request: &[u8]) -> ProposalRoute {
+    fn measure_proposal(&self, request: &[u8]) -> ProposalSize {
         let member_count = self.shared.published.membership().members().len() as u64;
-        if is_maintenance(request) {
+        let route = if is_maintenance(request) {
             ProposalRoute::Maintenance
         } else if self.shared.is_leader() || member_count <= 1 {
             ProposalRoute::Direct
         } else {
             ProposalRoute::Forwarded { follower_count: member_count - 1 }
-        }
+        };
+        ProposalSize { bytes: request.len(), route, is_from_light_client: self.is_client_light }
     }
 
     /// Queues a blocked proposal once the window has capacity, waiting at most the request timeout.
@@ -410,13 +426,12 @@ impl MemberHandle {
         &self,
         proposal: NewProposal,
     ) -> Result<QueuedProposal, RequestError> {
-        let (id, data) = match proposal {
+        let (id, size, encode) = match proposal {
             NewProposal::Queued(proposal) => return Ok(proposal),
-            NewProposal::Blocked { id, data } => (id, data),
+            NewProposal::Blocked { id, size, encode } => (id, size, encode),
         };
 
-        let route = self.proposal_route(&data);
-        let permit_future = self.shared.admission.admit_proposal(data.len(), route);
+        let permit_future = self.shared.proposal_window.admit(size);
         // Boxed so that this rare path does not enlarge the future of every write.
         let result = Box::pin(tokio::time::timeout(self.request_timeout(), permit_future)).await;
         let Ok(permit) = result else {
@@ -425,7 +440,7 @@ impl MemberHandle {
             let has_leader = self.shared.status.has_leader();
             return Err(if has_leader { RequestError::Timeout } else { RequestError::NotProposed });
         };
-        self.queue_proposal(id, data, route, permit)
+        self.queue_proposal(id, encode(), size.route, permit)
     }
 
     fn queue_proposal(
@@ -439,7 +454,8 @@ impl MemberHandle {
         // The queue needs its own limit, because it can outgrow the proposal window: callers that
         // give up while Raft is stalled release their permits, but their proposals stay queued.
         if is_write
-            && self.shared.consensus.proposal_bytes() > self.shared.admission.queued_bytes_max()
+            && self.shared.consensus.proposal_bytes()
+                > self.shared.proposal_window.queued_bytes_max()
         {
             self.options().memory.client_limits().record_refusal(Limit::Memory, "");
             self.shared.stats.proposals_failed.inc();

@@ -20,7 +20,6 @@
 //! and then `consensus.rs`, `storage/log_thread.rs` and `apply.rs`. To follow a watch, read
 //! `watch.rs`.
 
-mod admission;
 mod apply;
 mod archive;
 mod assembly;

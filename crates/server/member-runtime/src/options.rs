@@ -142,9 +142,9 @@ pub struct ByteLimits {
 }
 
 impl ByteLimits {
-    /// Returns the limits of the write path, each lowered to the [`queue_allowance`].
+    /// Returns the limits of the write path, each lowered to the [`MemoryBudget::queue_allowance`].
     pub(crate) fn fit_into(self, memory: &MemoryBudget) -> ByteLimits {
-        let allowance = queue_allowance(memory);
+        let allowance = memory.queue_allowance();
         ByteLimits {
             proposals: self.proposals.min(allowance),
             backlog: self.backlog.min(allowance),
@@ -172,17 +172,6 @@ impl Default for ByteLimits {
             snapshot: limits::SNAPSHOT_BYTES,
         }
     }
-}
-
-/// Returns the size in bytes up to which a queue may grow now: half of the free memory. A growing
-/// queue lowers its own allowance, so all queues together never use up that memory.
-pub(crate) fn queue_allowance(memory: &MemoryBudget) -> u64 {
-    (memory.free_bytes() as u64 / 2).max(min_queue_allowance(memory))
-}
-
-/// Returns the [`queue_allowance`] of a member that has no free memory.
-pub(crate) fn min_queue_allowance(memory: &MemoryBudget) -> u64 {
-    (memory.guaranteed_bytes() as u64).max(limits::SHRUNK_LIMIT_BYTES_MIN)
 }
 
 /// How to create a member whose data directory has no WAL. Derived from the flags, and from the

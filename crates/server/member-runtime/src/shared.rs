@@ -10,6 +10,7 @@ use bytes::Bytes;
 use mainstay_backend::Backend;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
+use mainstay_limits::proposal_window::ProposalWindow;
 use mainstay_membership::{Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -17,9 +18,9 @@ use mainstay_proto::prost::Message as _;
 use mainstay_raft::LogRead;
 use mainstay_sync::queue::Sender;
 use mainstay_types::{MemberId, Term};
+use tokio::sync::Semaphore;
 
 use crate::RuntimeOptions;
-use crate::admission::Admission;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::ApplyHandle;
 use crate::apply::published_state::PublishedState;
@@ -76,7 +77,9 @@ pub(crate) struct Shared {
 
     // Requests in progress.
     pub(crate) request_ids: RequestIdGenerator,
-    pub(crate) admission: Admission,
+    pub(crate) proposal_window: ProposalWindow,
+    /// Keeps linearizable reads from filling Raft's command queue.
+    pub(crate) read_permits: Semaphore,
     pub(crate) pending_proposals: PendingProposals,
 
     // The threads.

@@ -217,10 +217,7 @@ impl IncomingData {
     /// Records that a message of which `bytes` were delivered is complete or was abandoned.
     pub(crate) fn release_message(&mut self, bytes: usize) {
         self.partial_bytes -= bytes;
-        if self.is_paused() && !self.has_new_data && self.partial_bytes == 0 {
-            // The remaining requests were already buffered, so the next turn is not needed.
-            self.state = ReadState::Reading;
-        } else if bytes > SMALL_MESSAGE_BYTES_MAX {
+        if bytes > SMALL_MESSAGE_BYTES_MAX {
             self.end_turn();
         }
         self.update_memory();

@@ -25,7 +25,8 @@ pub(super) enum Level {
     Pressure = 52,
     /// New connections wait, and only light clients get more memory.
     High = 56,
-    /// Connections are closed.
+    /// Connections are closed. This comes before `Full`, so that it can help before light clients
+    /// are affected.
     Critical = 58,
     /// Even light clients wait, until the closed connections have freed their memory.
     Full = 59,

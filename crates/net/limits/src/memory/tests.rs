@@ -1,6 +1,10 @@
 //! Tests for pressure, queue order and stall detection.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use super::MemoryAccount::{Calls, Connections, Incoming, Index, Requests, Responses};
+use super::fair_queue::GrantResult;
 use super::*;
 
 const MIB: usize = 1 << 20;

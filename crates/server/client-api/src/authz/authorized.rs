@@ -18,6 +18,8 @@ pub(crate) struct Authorized<T> {
     was_auth_enabled: bool,
     /// See [`RpcCall::patience`](crate::api::RpcCall::patience).
     pub(crate) patience: Option<Duration>,
+    /// See [`Caller::is_light`](super::Caller::is_light).
+    pub(crate) is_from_light_client: bool,
 }
 
 /// Omits the request, which may contain values and passwords.
@@ -38,7 +40,13 @@ impl<T> Deref for Authorized<T> {
 impl<T> Authorized<T> {
     /// Wraps a request that `identity` is allowed to make.
     pub(super) fn new(request: T, identity: AuthInfo, was_auth_enabled: bool) -> Authorized<T> {
-        Authorized { request, identity, was_auth_enabled, patience: None }
+        Authorized {
+            request,
+            identity,
+            was_auth_enabled,
+            patience: None,
+            is_from_light_client: false,
+        }
     }
 
     /// Wraps a request made by this member, or by a peer that has already authorized its caller.
@@ -107,6 +115,7 @@ impl<T: RootOnlyRequest> Authorized<T> {
             identity: self.identity.clone(),
             was_auth_enabled: self.was_auth_enabled,
             patience: self.patience,
+            is_from_light_client: self.is_from_light_client,
         }
     }
 }

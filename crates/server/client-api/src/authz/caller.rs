@@ -23,6 +23,8 @@ pub(crate) struct Caller {
     credential: Credential,
     /// See [`RpcCall::patience`].
     pub(crate) patience: Option<Duration>,
+    /// Whether the caller's connection had only a few small requests when the call arrived.
+    pub(crate) is_light: bool,
 }
 
 /// The credential that a caller presented.
@@ -48,7 +50,12 @@ impl Caller {
     /// Returns a caller without an identity: a client without credentials, or any client while
     /// authentication is disabled.
     pub(crate) fn anonymous() -> Caller {
-        Caller { identity: AuthInfo::default(), credential: Credential::None, patience: None }
+        Caller {
+            identity: AuthInfo::default(),
+            credential: Credential::None,
+            patience: None,
+            is_light: false,
+        }
     }
 
     /// Returns the user's name, and the auth revision at which the user was identified.
@@ -201,6 +208,7 @@ pub(super) fn identify_now(member: &LocalMember, call: &RpcCall) -> Result<Calle
             identity: AuthInfo { user: name.to_owned(), revision: auth.revision() },
             credential: Credential::Certificate,
             patience: None,
+            is_light: false,
         },
         None => Caller::anonymous(),
     })
@@ -227,5 +235,10 @@ pub(crate) fn identify_by_token(member: &LocalMember, token: &str) -> Result<Cal
     let is_bound_to_password = matches!(password, StoredPassword::Hash(_))
         && (owner.is_bound_to_password || revision == auth.revision());
     let credential = Credential::Token { password, has_auth_revision, is_bound_to_password };
-    Ok(Caller { identity: AuthInfo { user: owner.user, revision }, credential, patience: None })
+    Ok(Caller {
+        identity: AuthInfo { user: owner.user, revision },
+        credential,
+        patience: None,
+        is_light: false,
+    })
 }

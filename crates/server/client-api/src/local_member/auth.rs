@@ -301,7 +301,7 @@ impl LocalMember {
         &self,
         request: Authorized<AuthRequest>,
     ) -> Result<ApplyReply, Status> {
-        let handle = self.handle.with_patience(request.patience);
+        let handle = self.handle_for(&request);
         let (request, auth_info) = request.into_parts();
         check_name_length(&request)?;
 

@@ -20,7 +20,7 @@ impl LocalMember {
         &self,
         auth_info: &AuthInfo,
         field: RequestField,
-        request: &impl Message,
+        request: &(impl Message + Clone + 'static),
     ) -> Result<(), Status> {
         let proposal = self.handle.propose_as(auth_info, field, request);
         match proposal.await.map_err(IntoStatus::into_status)? {

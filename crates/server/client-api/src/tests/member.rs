@@ -349,7 +349,11 @@ impl TestMember {
     }
 
     /// Proposes a request without a user, and waits until it has succeeded.
-    pub(super) async fn propose(&self, field: RequestField, request: &impl prost::Message) {
+    pub(super) async fn propose(
+        &self,
+        field: RequestField,
+        request: &(impl prost::Message + Clone + 'static),
+    ) {
         self.handle.propose(field, request).await.expect("the request succeeds");
     }
 

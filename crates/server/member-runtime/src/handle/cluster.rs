@@ -17,7 +17,6 @@ use tokio::sync::oneshot;
 use super::MemberHandle;
 use crate::consensus::command::{Command, ReadReplySender};
 use crate::consensus::events::MemberEvent;
-use crate::options::queue_allowance;
 use crate::peers::transport::{DbExport, PeerFeatures, Transport};
 use crate::peers::version_fence;
 use crate::replies::pending_proposals::PendingProposalGuard;
@@ -61,7 +60,7 @@ impl MemberHandle {
         let is_snapshot = message.kind == MessageKind::Snap;
         let db_claim = if is_snapshot { Some(self.claim_snapshot_db(&message)?) } else { None };
 
-        let allowance = queue_allowance(&self.shared.options.memory) as usize;
+        let allowance = self.shared.options.memory.queue_allowance() as usize;
         self.shared
             .consensus
             .try_send_peer_message(message, db_claim, allowance)

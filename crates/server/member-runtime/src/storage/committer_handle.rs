@@ -14,7 +14,6 @@ use mainstay_types::{Index, MemberId, Term};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::options::queue_allowance;
 use crate::peers::transport::DbExport;
 use crate::request::{RequestError, to_request_error};
 use crate::threads::queue_counter::QueueCounter;
@@ -45,7 +44,7 @@ impl BatchLimit {
         let is_compacting = flags.is_compacting.load(Ordering::Acquire);
         let max_ops = if is_compacting { self.ops.min(COMPACTING_OPS_MAX) } else { self.ops };
         // Commit long before the applier has to wait.
-        let max_bytes = self.overlay_bytes.min(queue_allowance(&self.memory)) / 4;
+        let max_bytes = self.overlay_bytes.min(self.memory.queue_allowance()) / 4;
         backend.pending_bytes() >= max_bytes || backend.pending_ops() >= max_ops
     }
 }

@@ -28,7 +28,12 @@ fn random_revision(handle: &MemberHandle, rng: &mut SimRng) -> i64 {
 }
 
 /// Queues a proposal as a random user, without waiting for the response.
-fn propose(handle: &MemberHandle, field: RequestField, request: &impl Message, rng: &mut SimRng) {
+fn propose(
+    handle: &MemberHandle,
+    field: RequestField,
+    request: &(impl Message + Clone + 'static),
+    rng: &mut SimRng,
+) {
     let auth_info = AuthInfo { user: random_name(rng), revision: handle.auth().revision() };
     drop(handle.propose_as(&auth_info, field, request));
 }
