@@ -20,7 +20,7 @@ use mainstay_testing::gate_or_soak;
 use scenario::Scenario;
 
 /// Seeds that have found a rare bug, which `.ci/memory-bugs` plants again.
-const RARE_SEEDS: [u64; 2] = [1274, 3386];
+const RARE_SEEDS: [u64; 3] = [256, 1274, 3386];
 
 fn choose_seeds() -> Vec<u64> {
     let Ok(text) = std::env::var("MAINSTAY_SEEDS") else {

@@ -18,6 +18,8 @@ use crate::memory::MemoryBudget;
 
 /// One part in this many of the window is kept for light clients.
 const LIGHT_SHARE_DIVISOR: u32 = 16;
+/// The largest proposal that may use that part. A few dozen larger ones would fill it.
+const LIGHT_PROPOSAL_BYTES_MAX: usize = 16 << 10;
 
 /// How a proposal reaches the log of the leader.
 #[derive(Clone, Copy, Debug)]
@@ -116,7 +118,7 @@ impl ProposalWindow {
     /// Admits a proposal, if enough of the window is free and no other proposal is waiting for it.
     pub fn try_admit(&self, size: ProposalSize) -> Option<ProposalPermit> {
         let count = self.count_permits(size);
-        let (lane, second_lane) = self.choose_lanes(size, count);
+        let (lane, second_lane) = self.choose_lanes(size);
         let permit = lane.try_acquire(count).or_else(|| second_lane?.try_acquire(count))?;
         Some(self.record_admission(permit, size))
     }
@@ -124,7 +126,7 @@ impl ProposalWindow {
     /// Waits until a proposal is admitted. Waiting requests count towards the memory budget.
     pub async fn admit(&self, size: ProposalSize) -> ProposalPermit {
         let count = self.count_permits(size);
-        let (lane, second_lane) = self.choose_lanes(size, count);
+        let (lane, second_lane) = self.choose_lanes(size);
         let mut first = pin!(lane.acquire(count));
         let mut second = pin!(second_lane.map(|lane| lane.acquire(count)));
         let permit = poll_fn(|cx| match first.as_mut().poll(cx) {
@@ -134,11 +136,11 @@ impl ProposalWindow {
         self.record_admission(permit.await, size)
     }
 
-    fn choose_lanes(&self, size: ProposalSize, permit_count: u32) -> (&Lane, Option<&Lane>) {
+    fn choose_lanes(&self, size: ProposalSize) -> (&Lane, Option<&Lane>) {
         if matches!(size.route, ProposalRoute::Maintenance) {
             return (&self.maintenance_lane, None);
         }
-        let fits_light_lane = size.is_from_light_client && permit_count <= self.light_lane.capacity;
+        let fits_light_lane = size.is_from_light_client && size.bytes <= LIGHT_PROPOSAL_BYTES_MAX;
         (&self.common_lane, fits_light_lane.then_some(&self.light_lane))
     }
 
