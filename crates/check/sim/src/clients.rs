@@ -10,7 +10,7 @@ use pb::request_op::Request as TxnOp;
 use crate::checkers::linearizability::{
     LinearizabilityVerdict, RegisterCall, RegisterOperation, check_linearizable,
 };
-use crate::lease_scenarios::LeaseEvent;
+use crate::lease_events::LeaseEvent;
 use crate::node::NodeEvent;
 use crate::ops::{ClientReply, ClientRequest, OpId, Operation, PendingOperation};
 use crate::plan::{MS, SECOND, Time};

@@ -12,6 +12,7 @@ use mainstay_env::Rng as _;
 use mainstay_member_runtime::simulation::PartName;
 use mainstay_types::MemberId;
 
+use crate::lease_events::{Disturbance, LeaseEvent};
 use crate::node::NodeEvent;
 use crate::ops::Operation;
 use crate::plan::{LEASE_CHECKPOINT_INTERVAL, MS, SECOND, Time, pick};
@@ -27,39 +28,6 @@ const GRANT_INTERVAL_MAX: Time = 3 * SECOND;
 const RESPONSE_WAIT_MAX: Time = 300 * MS;
 /// How long before a request its disturbance begins.
 const DISTURBANCE_LEAD: Time = 50 * MS;
-
-/// A scheduled step of the scenarios.
-#[derive(Debug)]
-pub(crate) enum LeaseEvent {
-    /// Requests a new lease, unless there are enough.
-    Grant,
-    /// The holder of `lease` renews it through `member`.
-    Renew { lease: i64, member: MemberId },
-    /// The holder of `lease` decides when to renew it next.
-    PlanRenewal { lease: i64, member: MemberId },
-    /// Starts a disturbance, unless the cluster is still recovering from the previous one.
-    Disturb(Disturbance),
-}
-
-/// A fault that is timed to coincide with a grant or a renewal.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Disturbance {
-    /// A thread of the leader stalls, but too briefly for it to be replaced.
-    LeaderLags(PartName),
-    /// A thread of the leader stalls, perhaps for longer than a lease lasts. If that is the
-    /// consensus thread, the member does not notice that it has been deposed.
-    LeaderStalls(PartName),
-    /// The same thread stalls on all members, so no other member takes over, and writes pile up.
-    AllStall(PartName),
-    /// The leader cannot reach its followers, usually for less than an election timeout.
-    QuorumDelayed,
-    LeaderPaused,
-    LeadershipTransferred,
-    /// All members restart, so the next leader may not accept clients yet.
-    AllRestart,
-    /// The leader's wall clock jumps forward by up to a minute.
-    WallClockJumps,
-}
 
 /// What may precede a renewal that is sent in time. An entry that is repeated is more likely.
 const BEFORE_TIMELY_RENEWAL: [Disturbance; 15] = [

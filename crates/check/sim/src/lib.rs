@@ -25,6 +25,7 @@ mod clients;
 mod ctx;
 mod faults;
 mod figure8;
+mod lease_events;
 mod lease_holders;
 mod lease_scenarios;
 mod lost_log_end;

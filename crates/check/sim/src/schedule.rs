@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 
 use mainstay_types::MemberId;
 
-use crate::lease_scenarios::LeaseEvent;
+use crate::lease_events::LeaseEvent;
 use crate::node::NodeEvent;
 use crate::ops::{ClientReply, OpId};
 use crate::plan::Time;

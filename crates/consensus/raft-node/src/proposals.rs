@@ -75,14 +75,16 @@ impl LaneQueues {
     /// Queues a new local proposal. Returns `false` if there is no room for it.
     #[must_use]
     pub(crate) fn push_local(&mut self, proposal: LocalProposal) -> bool {
-        let (bytes, expires_at) = (proposal.memory_bytes(), proposal.expires_at);
+        let bytes = proposal.memory_bytes();
+        let expires_at = proposal.expires_at;
         self.has_room_for_local() && self.local.push(proposal, bytes, expires_at)
     }
 
     /// Holds a new local proposal. Returns `false` if there is no room for it.
     #[must_use]
     pub(crate) fn hold(&mut self, proposal: LocalProposal) -> bool {
-        let (bytes, expires_at) = (proposal.memory_bytes(), proposal.expires_at);
+        let bytes = proposal.memory_bytes();
+        let expires_at = proposal.expires_at;
         self.has_room_for_local() && self.held.push(proposal, bytes, expires_at)
     }
 

@@ -41,10 +41,8 @@ pub use backup::{ArchivePoint, Backup, BackupSource};
 pub use facts::{DataFacts, MemberFacts, describe_time, format_facts, read_corrupt_members};
 pub use local::{LocalDeployment, LocalRestore};
 pub use machine::{RestoreIntent, RestoreObservation, RestoreProgress};
-pub use member_dir::{MemberDir, StagingDir, check_space};
-pub use old_data::{
-    OldData, format_old_data, is_old_data_name, new_old_data_name, split_old_data_path,
-};
+pub use member_dir::{MemberDir, StagingDir, check_space, is_old_data_name, new_old_data_name};
+pub use old_data::{OldData, format_old_data, split_old_data_path};
 pub use old_data_commands::OldDataCommand;
 pub use peers::{check_members_stopped, is_responding};
 pub use procedure::{RestoreTarget, run_restore};

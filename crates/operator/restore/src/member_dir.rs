@@ -25,11 +25,12 @@ use mainstay_types::DataDir;
 use mainstay_wal::{SnapshotRecord, WalError, WalMetadata, WalReplay};
 use rustix::fs::{RenameFlags, renameat_with};
 
-use crate::files::{list_dir, none_if_not_found};
+use crate::files::{format_now, list_dir, none_if_not_found};
 use crate::machine::MemberKind;
-use crate::{RestoreProgress, RestoreRecord, crash, is_old_data_name};
+use crate::{RestoreProgress, RestoreRecord, crash};
 
 const MEMBER: &str = DataDir::MEMBER;
+const OLD_DATA_PREFIX: &str = "replaced-";
 const STAGING: &str = ".mainstay-staging";
 const UPLOAD: &str = ".mainstay-upload.db";
 const TRASH: &str = ".mainstay-trash";
@@ -37,6 +38,17 @@ const TRASH: &str = ".mainstay-trash";
 const STAGED_DATA: &str = "data";
 /// What a new member needs besides its database: two WAL segments, and its reserve for a full disk.
 const MEMBER_OVERHEAD_BYTES: u64 = 200_000_000;
+
+/// Returns a name for data that is set aside now. Later names sort after earlier ones.
+pub fn new_old_data_name() -> String {
+    format!("{OLD_DATA_PREFIX}{}", format_now())
+}
+
+/// Returns whether `name` could be a result of [`new_old_data_name`].
+pub fn is_old_data_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    name.starts_with(OLD_DATA_PREFIX) && name.chars().all(is_allowed)
+}
 
 /// The data directory of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]

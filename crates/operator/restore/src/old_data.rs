@@ -17,23 +17,11 @@ use mainstay_types::format_bytes;
 use mainstay_wal::{WalReplay, has_stale_entry_at_applied_index};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{format_now, list_dir};
-use crate::{DataFacts, MemberDir, read_corrupt_members};
+use crate::files::list_dir;
+use crate::{DataFacts, MemberDir, is_old_data_name, read_corrupt_members};
 
-const NAME_PREFIX: &str = "replaced-";
 /// A replay commits once this many bytes of rows are in memory.
 const PENDING_BYTES_MAX: u64 = 32 << 20;
-
-/// Returns a name for data that is set aside now. Later names sort after earlier ones.
-pub fn new_old_data_name() -> String {
-    format!("{NAME_PREFIX}{}", format_now())
-}
-
-/// Returns whether `name` could be a result of [`new_old_data_name`].
-pub fn is_old_data_name(name: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    name.starts_with(NAME_PREFIX) && name.chars().all(is_allowed)
-}
 
 /// One host's copy of data that was set aside.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -178,7 +166,8 @@ fn apply_log(state_machine: &mut StateMachine, log: &WalReplay) -> Result<()> {
     }
 
     for entry in log.entries.iter().filter(|entry| entry.index > applied.0) {
-        let expected_index = state_machine.last_applied().0.0 + 1;
+        let (last_index, _) = state_machine.last_applied();
+        let expected_index = last_index.0 + 1;
         ensure!(entry.index.0 == expected_index, "its log lacks entry {expected_index}");
         if let Some(batch) = state_machine.apply(entry, |_| false)?.batch {
             state_machine.backend().append(batch);

@@ -8,7 +8,7 @@ use crate::machine::{RestoreRefusal, RestoreRequest, RestoreState, RestoreStep, 
 use crate::terminal::print_line;
 use crate::{
     BackupSource, ConsentArgs, RestoreIntent, RestoreObservation, RestoreProgress, RestoreRecord,
-    Risk, StagedMember, crash,
+    Risk, StagedMember, crash, new_old_data_name,
 };
 
 /// The host or hosts whose data a restore replaces. Every method may be interrupted, and repeated by
@@ -165,7 +165,9 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
 
     fn write_record(&mut self) -> Result<()> {
         let backup_id = self.source.context("no backup was requested")?.identify()?;
-        let record = RestoreRecord::new(backup_id, self.target.staged_member()?);
+        let StagedMember { cluster_id, revision, term, .. } = *self.target.staged_member()?;
+        let old_data_name = new_old_data_name();
+        let record = RestoreRecord { old_data_name, backup_id, cluster_id, revision, term };
         self.target.prepare_record(&record)?;
         record.save(self.target.record_dir())?;
         // This comes first, in case the process is killed.

@@ -9,10 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{none_if_not_found, write_atomically};
 use crate::machine::MemberKind;
-use crate::{
-    MemberDir, RestoreObservation, RestoreProgress, StagedMember, is_old_data_name,
-    new_old_data_name,
-};
+use crate::{MemberDir, RestoreObservation, RestoreProgress, is_old_data_name};
 
 const RECORD_FILE: &str = "unfinished-restore.json";
 
@@ -33,11 +30,6 @@ pub struct RestoreRecord {
 }
 
 impl RestoreRecord {
-    pub(crate) fn new(backup_id: String, staged: &StagedMember) -> RestoreRecord {
-        let StagedMember { cluster_id, revision, term, .. } = *staged;
-        RestoreRecord { old_data_name: new_old_data_name(), backup_id, cluster_id, revision, term }
-    }
-
     /// Reads the record in `dir`, if there is one.
     pub fn load(dir: &Path) -> Result<Option<RestoreRecord>> {
         let path = dir.join(RECORD_FILE);

@@ -404,7 +404,8 @@ impl MemberHandle {
         }
 
         // The clone shares the keys and values.
-        let (auth_info, message) = (auth_info.clone(), message.clone());
+        let message = message.clone();
+        let auth_info = auth_info.clone();
         let encode = Box::new(move || encode_request(id, &auth_info, field, &message));
         Ok(NewProposal::Blocked { id, size, encode })
     }

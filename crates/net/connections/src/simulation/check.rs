@@ -22,14 +22,16 @@ pub(super) fn find_violations(scenario: &Scenario, history: &History) -> Vec<Str
     check(wrong_closing.is_none(), format!("closing: {wrong_closing:?}"));
 
     let is_undisturbed = history.refusals.is_empty() && history.closings.is_empty();
-    let (refusals, closings) = (&history.refusals, history.closings.len());
+    let refusals = &history.refusals;
+    let closings = history.closings.len();
     check(
         is_undisturbed || !demand_fits(scenario),
         format!("refusal: the demand fits, but there were {refusals:?} and {closings} closings"),
     );
 
     check(!history.refusals.contains_key(&0), "light client: it was refused".to_owned());
-    let (latency, bound) = (history.light_latency_max, light_latency_bound(scenario));
+    let latency = history.light_latency_max;
+    let bound = light_latency_bound(scenario);
     check(latency <= bound, format!("light client: it waited {latency:?}, not {bound:?}"));
     violations
 }
