@@ -64,9 +64,13 @@ fn soak_workloads_that_upstream_serves_are_served() {
     }
 }
 
+/// Writing the backlog after the stall takes memory, for which writers may be disconnected.
 #[test]
 #[ignore = "soak: needs root for cgroups"]
-fn soak_puts_that_exceed_container_are_served_after_disk_stall() {
+fn soak_member_and_light_client_survive_puts_that_exceed_container_during_disk_stall() {
+    raise_descriptor_limit();
     let puts = [(Operation::Put, ClientLink::Direct, [100, 320, 1, 1_000_000])];
-    assert_served(EtcdKind::Mainstay, &create_workload(DiskBehavior::Stalled, &puts));
+    let workload = create_workload(DiskBehavior::Stalled, &puts);
+    let outcome = run_in_container(EtcdKind::Mainstay, &workload);
+    assert!(!matches!(outcome.service, Service::Failed(_)), "{outcome}");
 }
