@@ -125,15 +125,26 @@ impl ProposalWindow {
 
     /// Waits until a proposal is admitted. Waiting requests count towards the memory budget.
     pub async fn admit(&self, size: ProposalSize) -> ProposalPermit {
-        let count = self.count_permits(size);
+        loop {
+            let count = self.count_permits(size);
+            let permit = self.acquire(size, count).await;
+            // If the window has halved meanwhile, a long line of such proposals would overflow it.
+            // It can halve only a few times before it reaches its minimum.
+            if self.count_permits(size) / 2 <= count {
+                return self.record_admission(permit, size);
+            }
+        }
+    }
+
+    async fn acquire(&self, size: ProposalSize, count: u32) -> OwnedSemaphorePermit {
         let (lane, second_lane) = self.choose_lanes(size);
         let mut first = pin!(lane.acquire(count));
         let mut second = pin!(second_lane.map(|lane| lane.acquire(count)));
-        let permit = poll_fn(|cx| match first.as_mut().poll(cx) {
+        poll_fn(|cx| match first.as_mut().poll(cx) {
             Poll::Pending => second.as_mut().as_pin_mut().map_or(Poll::Pending, |f| f.poll(cx)),
             ready => ready,
-        });
-        self.record_admission(permit.await, size)
+        })
+        .await
     }
 
     fn choose_lanes(&self, size: ProposalSize) -> (&Lane, Option<&Lane>) {
