@@ -1,5 +1,6 @@
 //! Data that was set aside in a directory `replaced-TIME`, which is a backup like any other.
 
+use std::cmp::Reverse;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -68,7 +69,11 @@ impl OldData {
 /// Returns a table of old data, newest first. Each copy comes with the text that names it in a
 /// command, and with its hosts if there can be several.
 pub fn format_old_data(mut copies: Vec<(String, OldData, Option<String>)>) -> String {
-    copies.sort_by(|(_, left, _), (_, right, _)| right.name.cmp(&left.name));
+    // One restore can set several directories aside under one name, including a stale one.
+    copies.sort_by_cached_key(|(_, copy, _)| {
+        let time = copy.facts.as_ref().and_then(|facts| facts.time.clone());
+        Reverse((copy.name.clone(), time))
+    });
     let mut headers = vec!["NAME", "TIME", "REVISION", "KEYS", "SIZE"];
     headers.extend(copies.iter().any(|(.., hosts)| hosts.is_some()).then_some("HOSTS"));
     let to_row = |(label, copy, hosts): (String, OldData, Option<String>)| {
