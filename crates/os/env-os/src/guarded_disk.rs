@@ -22,7 +22,7 @@ use crate::{OsDisk, OsFile};
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Like [`OsDisk`], but root opens or changes a file only if each link in its path belongs to root,
-/// to the user who ran `sudo`, or to the owner of the link's target. Does not need `/proc`.
+/// to the user who ran `sudo`, or to a user who can change its target. Does not need `/proc`.
 ///
 /// Reading is guarded too, because tools copy what they read to files of the member's user.
 #[derive(Clone, Copy, Debug, Default)]

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, lchown, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::PathBuf;
 
 use mainstay_env::{Disk as _, OpenMode};
@@ -179,5 +179,29 @@ fn root_follows_links_of_root_and_of_target_owner() {
         GuardedDisk.create_dir_all(&directory).unwrap();
         let file = GuardedDisk.create_new(&directory.join("file")).unwrap();
         assert_eq!(file.metadata().unwrap().uid(), USER);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_follows_link_to_directory_that_group_of_its_owner_can_change() {
+    let user = nix::unistd::User::from_name("nobody").unwrap().expect("the user nobody exists");
+    let own_group = user.gid.as_raw();
+    let fixture = Fixture::new();
+    fixture.link("of-user", "data");
+    lchown(fixture.path("of-user"), Some(user.uid.as_raw()), None).unwrap();
+
+    for (group, mode, is_followed) in [
+        (own_group, 0o770, true),
+        (own_group, 0o2770, true),
+        (own_group, 0o750, false),
+        (own_group, 0o1770, false),
+        (0, 0o770, false),
+        (0, 0o1777, false),
+    ] {
+        lchown(fixture.path("data"), Some(0), Some(group)).unwrap();
+        fs::set_permissions(fixture.path("data"), fs::Permissions::from_mode(mode)).unwrap();
+        let result = OpenDirectory::open(&fixture.path("of-user"));
+        assert_eq!(result.is_ok(), is_followed, "group {group}, mode {mode:o}");
     }
 }

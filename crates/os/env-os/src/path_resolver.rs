@@ -1,14 +1,16 @@
 //! Resolves paths without following a symbolic link that another user has planted for root.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use nix::unistd::{Gid, Uid, User, getgrouplist};
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, PROC_SUPER_MAGIC, fstat, fstatfs, openat, readlinkat, statat,
+    AtFlags, FileType, Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, openat, readlinkat,
+    statat,
 };
 use rustix::io::Errno;
 
@@ -16,7 +18,7 @@ use rustix::io::Errno;
 const LINKS_MAX: u32 = 40;
 
 /// Resolves one path, a component at a time. Root follows a link only if it belongs to root, to the
-/// administrator, or to the owner of its target. Other users follow every link.
+/// administrator, or to a user who can change its target anyway. Other users follow every link.
 pub(crate) struct PathResolver {
     /// A user whose links are trusted like root's.
     administrator: Option<u32>,
@@ -106,11 +108,11 @@ impl PathResolver {
         let resolved = self.resolve_from(directory, directory_path, link_text)?;
 
         let link_owner = status.st_uid;
-        let trusted_users = [Some(0), self.administrator, Some(fstat(&resolved.target)?.st_uid)];
-        if !trusted_users.contains(&Some(link_owner)) {
+        let is_trusted = link_owner == 0 || self.administrator == Some(link_owner);
+        if !is_trusted && !has_full_access(link_owner, &fstat(&resolved.target)?) {
             let message = format!(
-                "{} is a link of user {link_owner} to {}, which that user does not own. If it is \
-                 intended, give it to root with `chown -h root`",
+                "{} is a link of user {link_owner} to {}, which that user cannot change. If it \
+                 is intended, give it to root with `chown -h root`",
                 directory_path.join(name).display(),
                 link_text.display()
             );
@@ -118,4 +120,19 @@ impl PathResolver {
         }
         Ok(resolved)
     }
+}
+
+/// Returns whether `user` owns a file, or may read and write it as a member of its group. In a sticky
+/// directory, root could replace files that the group cannot.
+fn has_full_access(user: u32, file: &Stat) -> bool {
+    let mode = Mode::from_raw_mode(file.st_mode);
+    let is_open_to_group = mode.contains(Mode::RGRP | Mode::WGRP) && !mode.contains(Mode::SVTX);
+    file.st_uid == user || is_open_to_group && is_in_group(user, file.st_gid)
+}
+
+/// Returns false for a user whom the system does not know.
+fn is_in_group(user: u32, group: u32) -> bool {
+    let Ok(Some(user)) = User::from_uid(Uid::from_raw(user)) else { return false };
+    let Ok(name) = CString::new(user.name) else { return false };
+    getgrouplist(&name, user.gid).is_ok_and(|groups| groups.contains(&Gid::from_raw(group)))
 }
