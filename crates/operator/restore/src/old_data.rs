@@ -57,6 +57,7 @@ impl OldData {
     /// Returns the cells of a table with the columns name, time, revision, keys and size.
     fn to_cells(&self, label: &str) -> Vec<String> {
         let [time, revision, key_count] = match &self.facts {
+            Some(_) if self.log_end.is_none() => ["unreadable log", "-", "-"].map(str::to_owned),
             Some(facts) => {
                 [facts.format_time(), facts.revision.to_string(), facts.format_key_count()]
             }
@@ -190,4 +191,41 @@ pub fn split_old_data_path(path: &Path) -> Option<(MemberDir, String)> {
     let path: PathBuf = std::path::absolute(path).ok()?.components().collect();
     let name = path.file_name()?.to_str().filter(|name| is_old_data_name(name))?;
     Some((MemberDir::new(path.parent()?), name.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn create_copy(label: &str, name: &str, time: &str) -> (String, OldData, Option<String>) {
+        let copy = OldData {
+            name: name.to_owned(),
+            facts: Some(DataFacts { time: Some(time.to_owned()), ..DataFacts::default() }),
+            disk_bytes: 0,
+            log_end: Some((1, 1)),
+            is_corrupt: false,
+        };
+        (label.to_owned(), copy, None)
+    }
+
+    #[test]
+    fn list_is_ordered_by_name_and_then_by_time() {
+        let table = format_old_data(vec![
+            create_copy("third", "replaced-1", "2027-01-03"),
+            create_copy("second", "replaced-2", "2027-01-01"),
+            create_copy("first", "replaced-2", "2027-01-02"),
+        ]);
+
+        let positions = ["first", "second", "third"].map(|label| table.find(label).unwrap());
+        assert!(positions.is_sorted(), "{table}");
+    }
+
+    #[test]
+    fn list_marks_copy_with_unreadable_log() {
+        let (label, mut copy, hosts) = create_copy("damaged", "replaced-1", "2027-01-01");
+        copy.log_end = None;
+
+        let table = format_old_data(vec![(label, copy, hosts)]);
+        assert!(table.contains("unreadable log"), "{table}");
+    }
 }

@@ -109,7 +109,9 @@ fn save_from(candidate: &mut Candidate, needs_quorum: bool, args: &SaveBackupArg
             return Err(error.context(format!("cannot write {name}")));
         }
         Err(error) => {
-            print_line(format_args!("Warning: no snapshot from {address}: {error:#}"));
+            // The second attempt may still take an older snapshot from this member.
+            let kind = if needs_quorum { "up-to-date snapshot" } else { "snapshot" };
+            print_line(format_args!("Warning: no {kind} from {address}: {error:#}"));
             return Ok(false);
         }
     };
