@@ -45,7 +45,7 @@ pub use member_dir::{MemberDir, StagingDir, check_space, is_old_data_name, new_o
 pub use old_data::{OldData, format_old_data, split_old_data_path};
 pub use old_data_commands::OldDataCommand;
 pub use peers::{check_members_stopped, is_responding};
-pub use procedure::{RestoreTarget, run_restore};
+pub use procedure::{RestoreTarget, WayBack, run_restore};
 pub use record::RestoreRecord;
 pub use risk::{ConsentArgs, Risk};
 pub use settings::{MemberInvocation, MemberSettings};

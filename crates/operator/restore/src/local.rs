@@ -18,7 +18,7 @@ use crate::terminal::{print_line, quote};
 use crate::{
     Backup, BackupSource, ConsentArgs, DataFacts, MemberDir, MemberFacts, MemberSettings,
     RestoreIntent, RestoreObservation, RestoreProgress, RestoreRecord, RestoreTarget, StageOptions,
-    StagedMember, check_members_stopped, crash, format_facts, is_responding, run_restore,
+    StagedMember, WayBack, check_members_stopped, crash, format_facts, is_responding, run_restore,
     stage_member,
 };
 
@@ -262,10 +262,11 @@ impl RestoreTarget for LocalTarget<'_> {
         self.deployment.finish(intent)
     }
 
-    fn find_old_data(&self, record: &RestoreRecord) -> Option<String> {
+    fn find_way_back(&self, record: &RestoreRecord) -> Option<WayBack> {
         let dirs = self.restore.recorded_dirs.iter();
         let mut copies = dirs.map(|dir| dir.old_data(&record.old_data_name));
-        copies.find(|copy| copy.layout().member.exists()).map(|copy| quote(copy.path()))
+        let copy = copies.find(|copy| copy.layout().member.exists())?;
+        Some(WayBack { source: quote(copy.path()), preparation: None })
     }
 }
 

@@ -55,8 +55,16 @@ pub trait RestoreTarget {
     /// Does what must wait until the record is gone, and prints the result.
     fn report(&mut self, intent: RestoreIntent) -> Result<()>;
 
-    /// Returns the source that names the data which `record` has set aside, if there is any.
-    fn find_old_data(&self, record: &RestoreRecord) -> Option<String>;
+    /// Returns how to restore the data that `record` has set aside, if there is any.
+    fn find_way_back(&self, record: &RestoreRecord) -> Option<WayBack>;
+}
+
+/// What the administrator needs to restore old data.
+pub struct WayBack {
+    /// The argument of the restore command.
+    pub source: String,
+    /// What to do before that command, as in `add 10.0.0.1 to cluster.yaml again`.
+    pub preparation: Option<String>,
 }
 
 /// Restores `source`, or aborts the unfinished restore if there is none.
@@ -222,15 +230,16 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
     }
 
     fn describe_way_back(&self) -> Option<String> {
-        let source = self.target.find_old_data(self.record.as_ref()?)?;
+        let WayBack { source, preparation } = self.target.find_way_back(self.record.as_ref()?)?;
         let mut command = self.target.format_command(&source);
         // The two clusters differ in either direction.
         if self.consent.accept.contains(&Risk::OtherCluster) {
             command.push_str(" --accept other-cluster");
         }
+        let preparation = preparation.map_or_else(String::new, |text| format!("{text}, and "));
         Some(format!(
-            "The data from before the restore stays until you delete it. To go back to it, run:\n  \
-             {command}"
+            "The data from before the restore stays until you delete it. To go back to it, \
+             {preparation}run:\n  {command}"
         ))
     }
 }

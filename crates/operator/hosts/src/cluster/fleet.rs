@@ -36,6 +36,8 @@ pub(super) struct Fleet<'a> {
     pub(super) hosts: Vec<ConnectedHost>,
     /// Hosts that were dropped from the file and are dead or hang, with the reason.
     pub(super) absent_hosts: BTreeMap<HostAddress, String>,
+    /// Hosts that were dropped from the file and have been uninstalled, with their state before that.
+    pub(super) uninstalled_hosts: BTreeMap<HostAddress, HostReport>,
     /// The hosts from `--replace` that have not been replaced yet.
     pub(super) replaceable_hosts: BTreeSet<HostAddress>,
     pub(super) was_created: bool,
@@ -251,10 +253,17 @@ impl Fleet<'_> {
         Ok(observed)
     }
 
+    /// Returns the hosts that have old data with this name, including those that have left.
+    pub(super) fn find_old_data(&self, name: &str) -> Vec<&HostAddress> {
+        let connected = self.hosts.iter().map(|host| (&host.address, &host.report));
+        let reports = connected.chain(&self.uninstalled_hosts);
+        let holders = reports.filter(|(_, report)| report.old_data.contains_key(name));
+        holders.map(|(address, _)| address).collect()
+    }
+
     /// Returns whether a host of the cluster file has old data with this name.
     pub(super) fn has_old_data(&self, name: &str) -> bool {
-        let mut hosts = self.hosts[..self.desired.hosts.len()].iter();
-        hosts.any(|host| host.report.old_data.contains_key(name))
+        self.find_old_data(name).iter().any(|address| self.desired.hosts.contains_key(address))
     }
 
     /// Returns whether a host of the cluster file has any old data.

@@ -52,7 +52,7 @@ impl ClusterOldDataCommand {
 fn list(run: &mut ClusterRun<'_>) -> Result<()> {
     let copies_by_name = read_copies(&mut run.executor.fleet, |_| true)?;
     if copies_by_name.is_empty() {
-        print_line("The hosts have no old data.");
+        print_line(format_args!("The hosts in {CLUSTER_FILE} have no old data."));
     } else {
         print_table(copies_by_name.values());
     }

@@ -10,13 +10,14 @@ use mainstay_operator_plan::cluster::{
 use mainstay_restore::terminal::print_line;
 use mainstay_restore::{
     ArchivePoint, Backup, BackupSource, DataFacts, MemberDir, RestoreIntent, RestoreObservation,
-    RestoreProgress, RestoreRecord, RestoreTarget, StagedMember, format_facts, is_old_data_name,
-    run_restore,
+    RestoreProgress, RestoreRecord, RestoreTarget, StagedMember, WayBack, format_facts,
+    is_old_data_name, run_restore,
 };
 
 use super::protocol::HostChange;
 use super::run::{ClusterRun, RunArgs, RunScope};
 use super::settings::DATA_DIR;
+use super::spec::CLUSTER_FILE;
 use super::{old_data, review, verify};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -198,9 +199,20 @@ impl RestoreTarget for ClusterTarget<'_> {
         Ok(())
     }
 
-    fn find_old_data(&self, record: &RestoreRecord) -> Option<String> {
-        let name = &record.old_data_name;
-        self.run.executor.fleet.has_old_data(name).then(|| name.clone())
+    fn find_way_back(&self, record: &RestoreRecord) -> Option<WayBack> {
+        let fleet = &self.run.executor.fleet;
+        let holders = fleet.find_old_data(&record.old_data_name);
+        if holders.is_empty() {
+            return None;
+        }
+
+        let dropped = holders.iter().filter(|address| !fleet.desired.hosts.contains_key(address));
+        let dropped = Vec::from_iter(dropped.map(|address| address.as_str()));
+        // A restore reads only listed hosts, and only a majority has every acknowledged write.
+        let is_majority_listed = 2 * dropped.len() < holders.len();
+        let preparation = (!is_majority_listed)
+            .then(|| format!("add {} to {CLUSTER_FILE} again", dropped.join(", ")));
+        Some(WayBack { source: record.old_data_name.clone(), preparation })
     }
 }
 

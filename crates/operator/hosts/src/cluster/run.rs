@@ -138,6 +138,7 @@ impl ClusterRun<'_> {
             timeout: args.hosts.timeout,
             hosts: Vec::new(),
             absent_hosts: [].into(),
+            uninstalled_hosts: [].into(),
             replaceable_hosts: args.replace.iter().cloned().collect(),
             was_created: applied_text.is_some(),
         };

@@ -235,7 +235,11 @@ impl<'a> StepExecutor<'a> {
 
         match host.agent.change(HostChange::Stop).and_then(|()| host.agent.change(change)) {
             Ok(()) if action != HostAction::Uninstall => {}
-            Ok(()) => self.fleet.hosts.retain(|host| host.address != address),
+            Ok(()) => {
+                let report = std::mem::take(&mut host.report);
+                self.fleet.hosts.retain(|host| host.address != address);
+                self.fleet.uninstalled_hosts.insert(address, report);
+            }
             Err(error) => {
                 self.remarks.push(format!(
                     "Warning: {name} is not uninstalled, so make sure that it never starts with its \
