@@ -103,6 +103,8 @@ impl AvailabilityMonitor {
     pub(crate) fn unavailability(&self, raft: &Raft) -> Option<Unavailability> {
         let is_leaderless =
             self.leaderless_ticks > self.election_ticks && !raft.has_recent_leader();
+        // A stall keeps the reason that it began with. But an entry cannot arrive without a leader,
+        // so a missing leader is the better explanation for a missing entry.
         let reason = match self.stall_reason {
             None | Some(Unavailability::Replication) if is_leaderless => Unavailability::NoLeader,
             stall_reason => stall_reason?,

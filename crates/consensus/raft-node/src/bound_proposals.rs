@@ -6,7 +6,9 @@
 //! entries before it is lost for good. `docs/design/writes.md` has an example.
 //!
 //! A leader announces that it checks the terms of proposals by setting `reject` in its heartbeats
-//! and vote requests, where upstream neither sets nor reads that field.
+//! and vote requests, where upstream neither sets nor reads that field. The leader may restart as
+//! upstream etcd while a proposal is on its way. It then drops the proposal too, because it is
+//! either a follower without a leader in that term, or already in a later term.
 
 use std::collections::BTreeMap;
 

@@ -37,7 +37,8 @@ pub fn is_cachestat_harmless() -> bool {
 /// Returns whether the seccomp filters come from a source that lets processes fork. A process cannot
 /// read its filters, and a sandbox that was made for etcd may kill it for forking.
 fn filters_allow_forking() -> bool {
-    // systemd filters by the name of a call, and threads need `clone` too.
+    // systemd filters by the name of a call, and threads need `clone` too. It sets this variable
+    // since version 248.
     let is_started_by_systemd =
         std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|id| id == std::process::id().to_string());
     // The runtime is outside the container's PID namespace. Its profiles suit any program.

@@ -91,7 +91,8 @@ fn resync_after_one_record(bytes: &[u8], offset: usize, previous_crc: u32) -> Op
     None
 }
 
-/// Searches for a chain of at least two records that reaches the end of the segment.
+/// Searches for a chain of at least two records that reaches the end of the segment. Records
+/// between two damaged regions are skipped, because they could be part of a client's value.
 fn resync_after_many_records(damage: &InvalidRecord<'_>) -> Option<ResyncPoint> {
     let bytes = damage.bytes;
     let used_end = used_len(bytes);

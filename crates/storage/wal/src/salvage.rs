@@ -266,6 +266,12 @@ impl RecordVisitor for IntactLog {
     }
 
     fn trusts_records_after(&self, resync_point: &ResyncPoint, may_be_torn: bool) -> bool {
+        // An entry is synced before it is applied. So if the database has applied the entry with
+        // which a hole begins, the hole is not a write that a power cut has torn.
+        //
+        // Forged records in a value can still pass, but only on a disk that loses synced data. It
+        // would have to keep the forgery, and lose both sides of it: everything back to the start
+        // of an applied entry, and everything that was written later.
         let was_next_entry_synced = |index: Index| index < self.applied_index;
         (!may_be_torn || self.last_index.is_some_and(was_next_entry_synced))
             && resync_point.index_before_later_gap.is_none_or(was_next_entry_synced)

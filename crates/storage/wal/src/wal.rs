@@ -451,7 +451,10 @@ impl Wal {
 
         let file = self.disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
         // The file is synced with its first records. A sync directly after the allocation can
-        // damage btrfs (docs/design/disk.md).
+        // damage btrfs (docs/design/disk.md). On Linux 6.12.122 with one emulated processor, a
+        // first startup at nice -19 damaged 6 of 15 file systems with that sync, and none without.
+        // At real-time priority, a test program damaged 130 of 300 block groups by syncing
+        // directly, 18 by writing first, and 2 by syncing another file.
         let result = lock_file(&*file, &path).and_then(|()| {
             file.allocate(self.options.segment_bytes).context("reserve space for", &path)
         });
