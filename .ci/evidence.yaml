@@ -1,22 +1,39 @@
-# The long checks. `cargo xtask evidence` runs them, and generates docs/development/evidence.md.
+# The long checks. `cargo xtask evidence` runs them in this order, and generates
+# docs/development/evidence.md.
 #
 #   name     selects the check on the command line
-#   claim    what a pass shows
-#   command  runs in bash, in the root of the repository
+#   claim    what a pass shows, in words that an operator of etcd knows
+#   command  runs in bash, in the root of the repository. If it changes, the check counts as not run
 #   needs    keys of `requirements`. If the command of one fails, the check is shown as not run
-#   work     for each unit, a regular expression for the output. A match counts as the number in its
-#            first group, or else as one. A check fails if the count of any unit is zero
+#   work     for each unit, in the plural, a regular expression for the output. A match counts as the
+#            number in its first group, or else as one. A check fails if the count of any unit is zero
+#
+# A check should take at most about 100 minutes on two cores, so that an interruption loses little.
+# The texts must not state results, because nothing would update them.
 
 introduction: |
-  To repeat a check, run its command in the root of a clone. Most need root on Debian 12, Go 1.26, `micromamba`, the full Git history and up to 8 GB of memory. They install further tools, so use a disposable machine.
+  This page helps you decide whether to trust Mainstay with your data. It lists the long checks that run before a release, in addition to the [tests of every change](testing.md#what-ci-runs). It is generated from [the record of their runs](evidence.jsonl), including those that failed. A check whose command has changed since its last run counts as not run.
 
-  `cargo xtask evidence CHECK` also records the result here. Without a name, it runs every check that has not passed, so it can be interrupted and resumed. To start over, delete [the list of runs](evidence.jsonl).
+gaps: |
+  - **Production.** No production use is known, and we ran every check ourselves, including the suites of other projects.
+  - **Time.** No check keeps a cluster running for long enough to reveal a slow leak.
+  - **Real hardware and networks.** The members of a cluster share one amd64 machine. Network faults are injected, and power cuts happen in a virtual machine.
+  - **Some of upstream's tests.** We do not run etcd's unit and integration tests, or Kubernetes' end-to-end tests.
+  - **Cloud storage.** Backups to Amazon S3, Google Cloud Storage and NFS are untested.
+  - **Other Kubernetes hosts.** The operator is [not tested](../kubernetes/operator.md#tests) with systemd, cgroup v2 or an upgrade to another version of Kubernetes.
 
-  `.ci/shipped` builds the static, optimized binaries of a release and tests those. Rows with the same checksum of the binaries tested the same bytes, even if a test or a document was corrected between their commits. The other commands use debug builds, because they run the code in their own process or need its assertions and crash points.
+  Other pages list [the code that tests miss](coverage.md), and [the cases that the simulator does not reach](../../crates/check/sim/BUGS.md#cases-that-the-seeds-do-not-reach).
 
-  The current binaries are `a2208d98`. They differ from `e2556766` (`5de1b3e2` with failpoints) only in how senders wait when memory is full, for which `memory`, `vm-memory` and `attacks` were repeated. The unreleased changes did not touch the code that `loom`, `planted-races` and `certificates` check.
+instructions: |
+  Use a disposable machine, because the checks install tools. Most need root on Debian 12, Rust, Go 1.26, `micromamba` and up to 8 GB of memory. In a clone with the full Git history, name a check from the last column of a table:
 
-  A check that reports no work has failed. Durations include any compilation, and some checks ran side by side. All ran on amd64. See also [what the tests miss](coverage.md).
+  ```sh
+  cargo xtask evidence kills
+  ```
+
+  This runs the check on your commit, and updates your copy of this page. A check that reports no work fails.
+
+  To test the same code as we did, check out the commit that is listed below, and run the command. `.ci/shipped` builds the binaries of a release, and prints their checksum. Durations include any compilation, and are longer where checks ran side by side.
 
 requirements:
   root: '[ "$EUID" = 0 ]'
@@ -32,6 +49,7 @@ requirements:
 
 sections:
   - title: Upstream's suites
+    authors: etcd's, Kubernetes' and OpenStack's
     text: |
       etcd's, Kubernetes' and OpenStack's own tests, with [a few expected failures](upstream-suites.md#results). `robustness`, `kubernetes-storage` and `kubernetes-apiserver` need a driver of ours. etcd's suites need failpoints, which the shipped `etcd` lacks, so it is built once more with them. The last three rows test a debug build.
     checks:
@@ -39,7 +57,7 @@ sections:
         claim: etcd's tests of flags, tools, upgrades and downgrades pass
         command: .ci/shipped --failpoints .ci/upstream e2e
         needs: &go [root, Go, curl and iproute2]
-        work: &suite {tests passed: '^[a-z2-]+ +(\d+) \(\d+\)'}
+        work: &suite {tests: '^[a-z2-]+ +(\d+) \(\d+\)'}
       - name: upstream-common
         claim: etcd's tests of the API pass
         command: .ci/shipped --failpoints .ci/upstream common
@@ -77,6 +95,7 @@ sections:
         work: *suite
 
   - title: Simulation and models
+    authors: Ours
     text: |
       These run the real code against a simulated network, disk and clock, or through every state of a small scenario. Planted bugs show that they can fail.
     checks:
@@ -103,7 +122,7 @@ sections:
         claim: The [protocols between threads](../design/writes.md#protocols-between-threads) have no race within loom's bounds
         command: MAINSTAY_SOAK=1 .ci/test basic -E 'package(mainstay-sync)'
         needs: [cargo-nextest]
-        work: &tests {tests passed: 'Summary .* run: (\d+) passed'}
+        work: &tests {tests: 'Summary .* run: (\d+) passed'}
       - name: planted-races
         claim: The loom checks find every planted race
         command: .ci/sync-bugs
@@ -118,6 +137,7 @@ sections:
         work: {detections: '^found '}
 
   - title: Crashes, damage and hostile input
+    authors: Ours
     text: |
       A bare copy of a database has no checksums, as in upstream etcd, so a flipped bit in it may go unnoticed.
     checks:
@@ -141,6 +161,7 @@ sections:
         work: {chains: '(\d+) chains of seed'}
 
   - title: In a virtual machine
+    authors: Ours
     text: |
       A member runs on Debian's Linux 6.12 under QEMU. A power cut drops a random half of the 4 KiB blocks that the disk has not flushed.
     checks:
@@ -161,6 +182,7 @@ sections:
         work: *tests
 
   - title: Soak tests
+    authors: Ours
     text: |
       Together with the rows above and CI's tests of the packaging, these cover `.ci/test soak`, which runs every test at full size. The few tests that inject a panic or a failpoint, or preload a library, use a debug build.
     checks:
@@ -242,9 +264,10 @@ sections:
       - name: library
         claim: The libraries work without their optional features
         command: cargo test --locked -p mainstay-embed -p mainstay-archive-store
-        work: {tests passed: '^test result: ok\. (\d+) passed'}
+        work: {tests: '^test result: ok\. (\d+) passed'}
 
   - title: Plain hosts
+    authors: Ours
     text: |
       These follow the README and the [cluster](../guides/cluster.md) and [TLS](../guides/tls.md) guides in Debian containers.
     checks:
@@ -290,6 +313,7 @@ sections:
         work: *assertions
 
   - title: Operator and Helm chart
+    authors: Ours
     text: |
       [These scenarios](../kubernetes/operator.md#tests) run on hosts with kubeadm 1.34, kubelets and containerd. They need cgroup v1.
     checks:
@@ -365,6 +389,7 @@ sections:
         work: *scenarios
 
   - title: Performance
+    authors: Ours
     text: |
       This check comes last, because it rewrites documents, which you must commit before the next check. It measures, and sets no threshold.
     checks:

@@ -1,7 +1,8 @@
 //! Runs the long checks of `.ci/evidence.yaml`, and generates the evidence page from their results.
 //!
 //! Each finished run is appended to [`RUNS_PATH`], so an interruption loses only the current check,
-//! and a later pass does not hide a failure or the output that explains it.
+//! and a later pass does not hide a failure or the output that explains it. After such a pass, the
+//! command keeps failing until a maintainer has recorded the cause.
 
 mod checks;
 mod page;
@@ -17,9 +18,10 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 
 use checks::{Check, CheckTable};
-use runs::{Outcome, Run};
+use runs::{Cause, Culprit, Outcome, Run};
 
 const TABLE_PATH: &str = ".ci/evidence.yaml";
 const RUNS_PATH: &str = "docs/development/evidence.jsonl";
@@ -46,11 +48,19 @@ pub(crate) struct EvidenceArgs {
     /// Only print the checks that this machine can run, as a JSON array.
     #[arg(long, conflicts_with_all = ["names", "no_run"])]
     list: bool,
+    /// Run nothing, but record what had the bug in the unexplained failures of the named checks.
+    #[arg(long, requires_all = ["names", "cause"])]
+    bug_in: Option<Culprit>,
+    /// One sentence for the page that says what happened in those failures.
+    #[arg(long, value_name = "SENTENCE", requires = "bug_in")]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    cause: Option<String>,
 }
 
 /// Implements `cargo xtask evidence` for the repository at `root`.
 ///
-/// Fails unless every selected check passes, but first runs all of them.
+/// Fails unless every selected check passes, but first runs all of them. Also fails if a check has
+/// passed after a failure that nobody has explained.
 pub(crate) fn run(root: &Path, args: &EvidenceArgs) -> anyhow::Result<()> {
     let table = CheckTable::load(&root.join(TABLE_PATH))?;
     if args.list {
@@ -59,22 +69,34 @@ pub(crate) fn run(root: &Path, args: &EvidenceArgs) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    write_page(root, &table)?;
-    if args.no_run {
-        return Ok(());
+    let runs_path = root.join(RUNS_PATH);
+    if let (Some(culprit), Some(sentence)) = (args.bug_in, &args.cause) {
+        let cause = Cause { culprit, sentence: sentence.clone() };
+        for name in &args.names {
+            runs::explain_failures(&runs_path, name, &cause)?;
+        }
+        return write_page(root, &table);
     }
 
+    write_page(root, &table)?;
+    if !args.no_run {
+        run_checks(root, &table, &args.names)?;
+    }
+    runs::require_causes(&runs::load(&runs_path)?)
+}
+
+fn run_checks(root: &Path, table: &CheckTable, names: &[String]) -> anyhow::Result<()> {
     let runs_path = root.join(RUNS_PATH);
-    let selected_checks = select_checks(&table, &args.names, &runs::load(&runs_path)?)?;
+    let selected_checks = select_checks(table, names, &runs::load(&runs_path)?)?;
     if selected_checks.is_empty() {
         eprintln!("All checks have passed. To repeat them, name them or delete {RUNS_PATH}.");
     }
 
     let mut unproven_names = Vec::new();
     for check in selected_checks {
-        let run = run_check(root, &table, check)?;
+        let run = run_check(root, table, check)?;
         runs::append(&runs_path, &run)?;
-        write_page(root, &table)?;
+        write_page(root, table)?;
 
         eprintln!("{}: {}", check.name, run.outcome);
         if run.outcome != Outcome::Passed {
@@ -132,6 +154,7 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
         name: check.name.clone(),
         command: check.command.clone(),
         commit: read_clean_commit(root)?,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         date: jiff::Timestamp::now().strftime("%F").to_string(),
         processors: std::thread::available_parallelism()?.get(),
         checksum: None,
@@ -139,6 +162,7 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
         work: Vec::new(),
         outcome: Outcome::RanNothing,
         output: Vec::new(),
+        cause: None,
     };
     if let Some(requirement) = find_unmet_requirement(root, table, check)? {
         run.outcome = Outcome::Needs(requirement);

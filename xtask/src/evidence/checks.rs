@@ -13,6 +13,10 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 pub(super) struct CheckTable {
     pub(super) introduction: String,
+    /// What no check covers.
+    pub(super) gaps: String,
+    /// How to repeat a check.
+    pub(super) instructions: String,
     /// For each requirement, a shell command that succeeds if the machine meets it.
     pub(super) requirements: BTreeMap<String, String>,
     pub(super) sections: Vec<Section>,
@@ -23,6 +27,8 @@ pub(super) struct CheckTable {
 #[serde(deny_unknown_fields)]
 pub(super) struct Section {
     pub(super) title: String,
+    /// Who has written the tests.
+    pub(super) authors: String,
     pub(super) text: String,
     pub(super) checks: Vec<Check>,
 }
@@ -68,10 +74,6 @@ impl CheckTable {
             let name = &check.name;
             ensure!(names.insert(name), "two checks are named {name}");
             ensure!(!check.count_work("")?.is_empty(), "{name} has no unit of work");
-            ensure!(
-                !check.command.contains(['|', '`', '\n']),
-                "the command of {name} could not be copied from a Markdown table"
-            );
             for requirement in &check.needs {
                 let is_defined = self.requirements.contains_key(requirement);
                 ensure!(is_defined, "{name} needs {requirement}, which is not a requirement");

@@ -1,92 +1,178 @@
 //! Renders the evidence page as Markdown.
+//!
+//! The page is for somebody who decides whether to trust Mainstay, so the results, the gaps and the
+//! failures come first. Commands, commits and checksums are at the end.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::TABLE_PATH;
-use super::checks::{Check, CheckTable};
-use super::runs::{self, Outcome, Run};
+use super::checks::{Check, CheckTable, Section, WorkAmount};
+use super::runs::{self, Cause, Culprit, Outcome, Run};
 
-const TABLE_HEADER: &str = "| Check and command | Commit | Duration | Work | Result |\n\
-                            | --- | --- | --- | --- | --- |";
-
-/// Returns the page, which shows the newest run of each check.
+/// Returns the page, which shows the newest run of each check, and every failure.
 pub(super) fn render(table: &CheckTable, runs: &[Run]) -> String {
     let mut blocks = vec![
         "# Evidence".to_owned(),
         format!("<!-- `cargo xtask evidence` generates this page from {TABLE_PATH}. -->"),
-        render_summary(table, runs),
         table.introduction.trim_end().to_owned(),
+        render_summary(table, runs),
+        render_overview(table, runs),
+        "## What is not covered".to_owned(),
+        table.gaps.trim_end().to_owned(),
+        "## Failures".to_owned(),
+        render_failures(runs),
     ];
     for section in &table.sections {
-        let rows: Vec<_> = section.checks.iter().map(|check| render_row(check, runs)).collect();
+        let rows = section.checks.iter().map(|check| render_row(check, runs));
         blocks.push(format!("## {}", section.title));
         blocks.push(section.text.trim_end().to_owned());
-        blocks.push(format!("{TABLE_HEADER}\n{}", rows.join("\n")));
+        blocks.push(render_table(["What a pass shows", "How much", "Result", "Check"], rows));
     }
+
+    blocks.push("## Repeat a check".to_owned());
+    blocks.push(table.instructions.trim_end().to_owned());
+    blocks.push(render_commands(table, runs));
     blocks.join("\n\n") + "\n"
 }
 
+/// Says how many checks have passed, and which code they tested.
 fn render_summary(table: &CheckTable, runs: &[Run]) -> String {
-    let newest_runs: Vec<_> =
-        table.checks().filter_map(|check| runs::find_newest(runs, check)).collect();
+    let results: Vec<_> = table.checks().filter_map(|check| find_result(runs, check)).collect();
     let total = table.checks().count();
-    let passed = newest_runs.iter().filter(|run| run.outcome == Outcome::Passed).count();
-    let failed = newest_runs.iter().filter(|run| run.outcome.is_failure()).count();
-    let not_run = total - passed - failed;
-    let counts = format!(
-        "**Of {total} long checks, {passed} passed, {failed} failed and {not_run} did not run.**"
-    );
+    let counts = format!("**Of {total} checks, {}.**", count_outcomes(&results, total));
 
-    let Some(last_date) = newest_runs.iter().map(|run| &run.date).max() else {
+    let dates: BTreeSet<_> = results.iter().map(|run| &run.date).collect();
+    let (Some(first_date), Some(last_date)) = (dates.first(), dates.last()) else {
         return counts;
     };
-    let duration = format_duration(newest_runs.iter().map(|run| run.seconds).sum());
-    let processor_counts: BTreeSet<_> = newest_runs.iter().map(|run| run.processors).collect();
-    let processor_counts: Vec<_> = processor_counts.iter().map(ToString::to_string).collect();
+    let commits: BTreeSet<_> = results.iter().map(|run| &run.commit).collect();
+    let commits = format_amount(commits.len() as u64, "commits");
+    let versions = join_distinct(results.iter().map(|run| &run.version));
+    let duration = format_duration(results.iter().map(|run| run.seconds).sum());
+    let processors = join_distinct(results.iter().map(|run| run.processors));
+    let shipped_count = results.iter().filter(|run| run.checksum.is_some()).count();
     format!(
-        "{counts} The runs add up to {duration} on {} processors. The last was on {last_date}.",
-        processor_counts.join(" or ")
+        "{counts} The results are from {commits} of Mainstay {versions}, and say nothing about \
+         later changes to it or its tests. The runs took {duration} on {processors} processors, \
+         from {first_date} to {last_date}. Of these runs, {shipped_count} tested optimized \
+         binaries like those of a release, and the others tested debug builds."
     )
 }
 
-fn render_row(check: &Check, runs: &[Run]) -> String {
-    let description = format!("**{}**: {}<br>`{}`", check.name, check.claim, check.command);
-    let Some(run) = runs::find_newest(runs, check) else {
-        return format!("| {description} | | | | **Not run** |");
+/// Returns a table with one row for each section.
+fn render_overview(table: &CheckTable, runs: &[Run]) -> String {
+    let render_section = |section: &Section| {
+        let results: Vec<_> =
+            section.checks.iter().filter_map(|check| find_result(runs, check)).collect();
+        let mut anchor = section.title.to_lowercase().replace(' ', "-");
+        anchor.retain(|c| c.is_alphanumeric() || c == '-');
+        let link = format!("[{}](#{anchor})", section.title);
+        [link, section.authors.clone(), count_outcomes(&results, section.checks.len())]
     };
-    if matches!(run.outcome, Outcome::Needs(_)) {
-        return format!("| {description} | | | | **{}** |", run.outcome);
-    }
-
-    let commit = match &run.checksum {
-        Some(checksum) => format!("`{}`, binaries `{checksum}`", run.commit),
-        None => format!("`{}`", run.commit),
-    };
-    let duration = format_duration(run.seconds);
-    let amounts: Vec<_> = run
-        .work
-        .iter()
-        .map(|amount| format!("{}: {}", amount.unit, format_count(amount.count)))
-        .collect();
-    let result = render_result(run, runs);
-    format!("| {description} | {commit} | {duration} | {} | {result} |", amounts.join("<br>"))
+    render_table(["Area", "Whose tests", "Checks"], table.sections.iter().map(render_section))
 }
 
-fn render_result(newest_run: &Run, runs: &[Run]) -> String {
-    if newest_run.outcome != Outcome::Passed {
-        return format!("**{}**", newest_run.outcome);
+/// Describes `total` checks, as in "5 passed, 1 not run". Only some of them may have `results`.
+fn count_outcomes(results: &[&Run], total: usize) -> String {
+    let passed = results.iter().filter(|run| run.outcome == Outcome::Passed).count();
+    let counts = [
+        (passed, "passed"),
+        (results.len() - passed, "failed"),
+        (total - results.len(), "not run"),
+    ];
+    let parts: Vec<_> = counts
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, outcome)| format!("{count} {outcome}"))
+        .collect();
+    parts.join(", ")
+}
+
+/// Lists each cause of failures once, including those of checks that have since been changed.
+fn render_failures(runs: &[Run]) -> String {
+    let mut counts = BTreeMap::new();
+    for run in runs.iter().filter(|run| run.outcome.is_failure()) {
+        let culprit = run.cause.as_ref().map(|cause| cause.culprit);
+        *counts.entry((culprit, &run.name, &run.cause)).or_insert(0) += 1;
+    }
+    if counts.is_empty() {
+        return "No recorded run has failed.".to_owned();
     }
 
-    let failed_commits: Vec<_> = runs
-        .iter()
-        .filter(|run| run.name == newest_run.name && run.outcome.is_failure())
-        .map(|run| format!("`{}`", run.commit))
-        .collect();
-    if failed_commits.is_empty() {
-        "Passed".to_owned()
-    } else {
-        format!("Passed, after failing on {}", failed_commits.join(", "))
+    let rows = counts.iter().map(|((_, name, cause), count)| {
+        let [culprit, sentence] = describe_cause(cause.as_ref());
+        [culprit.to_owned(), sentence.to_owned(), count.to_string(), (*name).clone()]
+    });
+    let table = render_table(["Bug in", "What happened", "Failed runs", "Check"], rows);
+    format!("These are all failures in the record, which starts anew for each release.\n\n{table}")
+}
+
+fn describe_cause(cause: Option<&Cause>) -> [&str; 2] {
+    let Some(cause) = cause else { return ["**Not explained yet**", ""] };
+    let culprit = match cause.culprit {
+        Culprit::Product => "**Mainstay**",
+        Culprit::Unknown => "Unknown",
+        Culprit::Test => "The test",
+    };
+    [culprit, &cause.sentence]
+}
+
+fn render_row(check: &Check, runs: &[Run]) -> [String; 4] {
+    let Some(run) = runs::find_newest(runs, check) else {
+        return [check.claim.clone(), String::new(), "**Not run**".to_owned(), check.name.clone()];
+    };
+
+    let has_failed = runs.iter().any(|run| run.name == check.name && run.outcome.is_failure());
+    let result = match &run.outcome {
+        Outcome::Passed if has_failed => "Passed, [after failing](#failures)".to_owned(),
+        Outcome::Passed => "Passed".to_owned(),
+        outcome => format!("**{outcome}**"),
+    };
+    let amounts: Vec<_> =
+        run.work.iter().map(|WorkAmount { count, unit }| format_amount(*count, unit)).collect();
+    [check.claim.clone(), amounts.join(", "), result, check.name.clone()]
+}
+
+/// Returns a folded shell block with the command of each check, and where its result comes from.
+fn render_commands(table: &CheckTable, runs: &[Run]) -> String {
+    let render_command = |check: &Check| {
+        let origin = find_result(runs, check).map_or("not run".to_owned(), describe_origin);
+        format!("# {}: {origin}\n{}", check.name, check.command)
+    };
+    let commands: Vec<_> = table.checks().map(render_command).collect();
+    format!(
+        "<details>\n<summary>The command, commit and duration of each check</summary>\n\n\
+         ```sh\n{}\n```\n\n</details>",
+        commands.join("\n\n")
+    )
+}
+
+fn describe_origin(run: &Run) -> String {
+    let origin = format!("{} at commit {}", format_duration(run.seconds), run.commit);
+    match &run.checksum {
+        Some(checksum) => format!("{origin}, binaries with checksum {checksum}"),
+        None => origin,
     }
+}
+
+/// Returns the newest run of `check` that could start.
+fn find_result<'a>(runs: &'a [Run], check: &Check) -> Option<&'a Run> {
+    runs::find_newest(runs, check).filter(|run| !matches!(run.outcome, Outcome::Needs(_)))
+}
+
+fn render_table<const N: usize>(
+    headings: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let mut lines = vec![headings.join(" | "), ["---"; N].join(" | ")];
+    lines.extend(rows.map(|cells| cells.map(|cell| cell.replace('|', "\\|")).join(" | ")));
+    format!("| {} |", lines.join(" |\n| "))
+}
+
+fn join_distinct<T: Ord + ToString>(values: impl Iterator<Item = T>) -> String {
+    let values: BTreeSet<_> = values.collect();
+    let texts: Vec<_> = values.iter().map(ToString::to_string).collect();
+    texts.join(" and ")
 }
 
 fn format_duration(seconds: u64) -> String {
@@ -96,6 +182,12 @@ fn format_duration(seconds: u64) -> String {
         2..120 => format!("{minutes} min"),
         _ => format!("{} h {} min", minutes / 60, minutes % 60),
     }
+}
+
+/// Formats a count with its unit, which is given in the plural.
+fn format_amount(count: u64, unit: &str) -> String {
+    let singular = unit.strip_suffix('s').filter(|_| count == 1);
+    format!("{} {}", format_count(count), singular.unwrap_or(unit))
 }
 
 /// Formats a number with commas between its thousands.

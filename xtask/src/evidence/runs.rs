@@ -1,11 +1,13 @@
 //! The file of finished runs, which has one JSON object per line, oldest first.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use super::checks::{Check, WorkAmount};
@@ -16,6 +18,8 @@ pub(super) struct Run {
     pub(super) name: String,
     pub(super) command: String,
     pub(super) commit: String,
+    /// Mainstay's version at that commit.
+    pub(super) version: String,
     pub(super) date: String,
     pub(super) processors: usize,
     /// Checksum of the binaries, if `.ci/shipped` has built them.
@@ -27,6 +31,34 @@ pub(super) struct Run {
     /// check overwrites the full log.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) output: Vec<String>,
+    /// For a failure, what a maintainer has found out about it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cause: Option<Cause>,
+}
+
+impl Run {
+    fn is_unexplained_failure(&self) -> bool {
+        self.outcome.is_failure() && self.cause.is_none()
+    }
+}
+
+/// The explanation of a failure, for the readers of the page.
+#[derive(Clone, Deserialize, Serialize, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Cause {
+    pub(super) culprit: Culprit,
+    pub(super) sentence: String,
+}
+
+/// What had the bug that made a run fail. The page lists failures in this order.
+#[derive(Clone, Copy, Deserialize, Serialize, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Culprit {
+    /// Mainstay or its guides.
+    Product,
+    /// The cause was not found, or not proven.
+    Unknown,
+    /// The test, its tools, or the way in which it was run.
+    Test,
 }
 
 /// The result of a [`Run`].
@@ -68,12 +100,57 @@ pub(super) fn load(path: &Path) -> anyhow::Result<Vec<Run>> {
     runs.with_context(|| path.display().to_string())
 }
 
-/// Appends a run with a single write, so that several commands can run checks at the same time.
+/// Appends a run with a single write, so that a concurrent reader sees all of it or nothing.
 pub(super) fn append(path: &Path, run: &Run) -> anyhow::Result<()> {
     let line = serde_json::to_string(run)? + "\n";
-    let file = OpenOptions::new().create(true).append(true).open(path);
-    file.and_then(|mut file| file.write_all(line.as_bytes()))
-        .with_context(|| path.display().to_string())
+    open_locked(path)?.write_all(line.as_bytes()).with_context(|| path.display().to_string())
+}
+
+/// Gives `cause` to all failures of the check `name` that have none yet.
+pub(super) fn explain_failures(path: &Path, name: &str, cause: &Cause) -> anyhow::Result<()> {
+    let _lock = open_locked(path)?;
+    let mut runs = load(path)?;
+    let needs_cause = |run: &Run| run.name == name && run.is_unexplained_failure();
+    ensure!(runs.iter().any(needs_cause), "{name} has no failure without a cause");
+
+    let mut text = String::new();
+    for run in &mut runs {
+        if needs_cause(run) {
+            run.cause = Some(cause.clone());
+        }
+        text += &serde_json::to_string(run)?;
+        text.push('\n');
+    }
+    fs::write(path, text).with_context(|| path.display().to_string())
+}
+
+/// Opens the file for appending. The lock lets several commands record results at the same time.
+fn open_locked(path: &Path) -> anyhow::Result<File> {
+    let describe_path = || path.display().to_string();
+    let file = File::options().create(true).append(true).open(path).with_context(describe_path)?;
+    file.lock().with_context(describe_path)?;
+    Ok(file)
+}
+
+/// Fails if a check has passed after a failure that has no cause.
+pub(super) fn require_causes(runs: &[Run]) -> anyhow::Result<()> {
+    let mut failed_names = BTreeSet::new();
+    let mut unexplained_names = BTreeSet::new();
+    for run in runs {
+        if run.is_unexplained_failure() {
+            failed_names.insert(&run.name);
+        } else if run.outcome == Outcome::Passed && failed_names.contains(&run.name) {
+            unexplained_names.insert(run.name.as_str());
+        }
+    }
+
+    ensure!(
+        unexplained_names.is_empty(),
+        "these checks failed before they passed: {}\nSay why, in one sentence for each:\n  \
+         cargo xtask evidence CHECK --bug-in product|test|unknown --cause SENTENCE",
+        Vec::from_iter(unexplained_names).join(" ")
+    );
+    Ok(())
 }
 
 /// Returns the newest run of the command that `check` has now. An attempt that could not start

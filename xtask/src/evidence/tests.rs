@@ -24,8 +24,10 @@ fn create_repository(checks: &[Value]) -> TempDir {
 fn commit_table(root: &Path, checks: &[Value]) {
     let table = json!({
         "introduction": "Introduction",
+        "gaps": "Gaps",
+        "instructions": "Instructions",
         "requirements": {"a tool": "false"},
-        "sections": [{"title": "Title", "text": "Text", "checks": checks}],
+        "sections": [{"title": "Title", "authors": "Ours", "text": "Text", "checks": checks}],
     });
     fs::write(root.join(TABLE_PATH), table.to_string()).unwrap();
     run_git(root, &["add", "."]).unwrap();
@@ -33,11 +35,31 @@ fn commit_table(root: &Path, checks: &[Value]) {
     run_git(root, &[&identity[..], &["commit", "--no-gpg-sign", "-m", "table"]].concat()).unwrap();
 }
 
+fn run_named(root: &Path, name: &str) -> anyhow::Result<()> {
+    run(root, &EvidenceArgs { names: vec![name.to_owned()], ..EvidenceArgs::default() })
+}
+
+fn explain(root: &Path, name: &str, culprit: Culprit, sentence: &str) -> anyhow::Result<()> {
+    let args = EvidenceArgs {
+        names: vec![name.to_owned()],
+        bug_in: Some(culprit),
+        cause: Some(sentence.to_owned()),
+        ..EvidenceArgs::default()
+    };
+    run(root, &args)
+}
+
 #[track_caller]
-fn assert_row_contains(root: &Path, name: &str, expected: &str) {
+fn assert_page_contains(root: &Path, expected: &str) {
     let page = fs::read_to_string(root.join(PAGE_PATH)).unwrap();
-    let row = page.lines().find(|line| line.starts_with(&format!("| **{name}**"))).unwrap();
-    assert!(row.contains(expected), "{row}");
+    assert!(page.contains(expected), "{page}");
+}
+
+#[track_caller]
+fn assert_result_is_from(root: &Path, name: &str, commit: &str) {
+    let page = fs::read_to_string(root.join(PAGE_PATH)).unwrap();
+    let origin = page.lines().find(|line| line.starts_with(&format!("# {name}:"))).unwrap();
+    assert!(origin.ends_with(commit), "{origin}");
 }
 
 #[test]
@@ -68,11 +90,12 @@ fn check_passes_only_if_it_succeeds_and_reports_work() {
     let error = run(root, &EvidenceArgs::default()).unwrap_err();
 
     assert_eq!(error.to_string(), "these checks did not pass: failing empty silent toolless");
-    assert_row_contains(root, "failing", "| **Failed** |");
-    assert_row_contains(root, "empty", "| **Failed: reported no work** |");
-    assert_row_contains(root, "silent", "| **Failed: reported no work** |");
-    assert_row_contains(root, "toolless", "| **Not run: needs a tool** |");
-    assert_row_contains(root, "good", "| tests: 1,002 | Passed |");
+    assert_page_contains(root, "Of 5 checks, 1 passed, 3 failed, 1 not run.");
+    assert_page_contains(root, "| **Failed** | failing |");
+    assert_page_contains(root, "| **Failed: reported no work** | empty |");
+    assert_page_contains(root, "| **Failed: reported no work** | silent |");
+    assert_page_contains(root, "| **Not run: needs a tool** | toolless |");
+    assert_page_contains(root, "| 1,002 tests | Passed | good |");
 }
 
 #[test]
@@ -88,18 +111,61 @@ fn resumed_run_repeats_only_failed_changed_and_named_checks() {
     let first_commit = read_clean_commit(root).unwrap();
     run(root, &EvidenceArgs::default()).unwrap_err();
 
+    explain(root, "fixed", Culprit::Test, "A file was missing.").unwrap();
     fs::write(root.join("output"), "1 passed").unwrap();
     checks[2] = check_with("changed", "echo 2 passed");
     commit_table(root, &checks);
     let second_commit = read_clean_commit(root).unwrap();
     run(root, &EvidenceArgs::default()).unwrap();
 
-    assert_row_contains(root, "good", &first_commit);
-    assert_row_contains(root, "fixed", &format!("Passed, after failing on `{first_commit}`"));
-    assert_row_contains(root, "changed", &second_commit);
+    assert_result_is_from(root, "good", &first_commit);
+    assert_result_is_from(root, "fixed", &second_commit);
+    assert_result_is_from(root, "changed", &second_commit);
 
-    run(root, &EvidenceArgs { names: vec!["good".to_owned()], ..EvidenceArgs::default() }).unwrap();
-    assert_row_contains(root, "good", &second_commit);
+    run_named(root, "good").unwrap();
+    assert_result_is_from(root, "good", &second_commit);
+}
+
+#[test]
+#[ignore = "needs git"]
+fn changed_check_loses_its_result_but_not_its_failures() {
+    let repository = create_repository(&[check_with("changed", "echo 1 passed; false")]);
+    let root = repository.path();
+    run_named(root, "changed").unwrap_err();
+
+    commit_table(root, &[check_with("changed", "echo 2 passed")]);
+    run(root, &EvidenceArgs { no_run: true, ..EvidenceArgs::default() }).unwrap();
+
+    assert_page_contains(root, "| Works |  | **Not run** | changed |");
+    assert_page_contains(root, "| **Not explained yet** |  | 1 | changed |");
+}
+
+#[test]
+#[ignore = "needs git"]
+fn each_pass_after_failures_needs_their_cause() {
+    let repository = create_repository(&[check_with("flaky", "cat target/output")]);
+    let root = repository.path();
+    let output_path = root.join("target/output");
+
+    for (culprit, sentence) in [(Culprit::Test, "It hurried."), (Culprit::Product, "It hung.")] {
+        run_named(root, "flaky").unwrap_err();
+        run_named(root, "flaky").unwrap_err();
+        fs::write(&output_path, "1 passed").unwrap();
+
+        let error = run_named(root, "flaky").unwrap_err();
+        assert!(error.to_string().contains("failed before they passed: flaky"), "{error}");
+
+        explain(root, "flaky", culprit, sentence).unwrap();
+        run(root, &EvidenceArgs::default()).unwrap();
+        fs::remove_file(&output_path).unwrap();
+    }
+
+    explain(root, "flaky", Culprit::Test, "Nothing is left to explain.").unwrap_err();
+    assert_page_contains(root, "| 1 test | Passed, [after failing](#failures) | flaky |");
+    assert_page_contains(
+        root,
+        "| **Mainstay** | It hung. | 2 | flaky |\n| The test | It hurried. | 2 | flaky |",
+    );
 }
 
 #[test]
@@ -110,6 +176,7 @@ fn output_of_failure_is_kept_after_later_pass() {
     let root = repository.path();
 
     run(root, &EvidenceArgs::default()).unwrap_err();
+    explain(root, "flaky", Culprit::Unknown, "There was no leader.").unwrap();
     run(root, &EvidenceArgs::default()).unwrap();
 
     let runs = runs::load(&root.join(RUNS_PATH)).unwrap();
@@ -142,7 +209,7 @@ fn missing_tool_does_not_hide_earlier_failure() {
     commit_table(root, &checks);
     run(root, &EvidenceArgs::default()).unwrap_err();
 
-    assert_row_contains(root, "failing", "| **Failed** |");
+    assert_page_contains(root, "| **Failed** | failing |");
 }
 
 #[test]
@@ -155,7 +222,7 @@ fn uncommitted_files_are_rejected() {
     let error = run(root, &EvidenceArgs::default()).unwrap_err();
 
     assert!(error.to_string().contains("fix.rs"), "{error}");
-    assert_row_contains(root, "good", "| **Not run** |");
+    assert_page_contains(root, "| **Not run** | good |");
 }
 
 #[test]
@@ -165,4 +232,5 @@ fn published_page_matches_recorded_runs() {
     let runs = runs::load(&root.join(RUNS_PATH)).unwrap();
     let page = fs::read_to_string(root.join(PAGE_PATH)).unwrap();
     assert!(page == page::render(&table, &runs), "run `cargo xtask evidence --no-run`");
+    runs::require_causes(&runs).unwrap();
 }
