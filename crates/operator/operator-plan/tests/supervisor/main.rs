@@ -22,12 +22,14 @@ const PLAIN_HOSTS: SupervisorModel =
 const PODS: SupervisorModel = SupervisorModel { is_pod: true, ..PLAIN_HOSTS };
 
 fn check(model: SupervisorModel) {
-    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs();
-    // Three faults take about ten minutes and 5 GB, so show that the search is progressing.
+    let builder = model.checker().finish_when(HasDiscoveries::AnyFailures);
+    // Three faults take many minutes and 5 GB, so use all processors, and show the progress.
     let checker = if is_soak() {
+        let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
+        let checker = builder.threads(thread_count).spawn_bfs();
         checker.report(&mut WriteReporter::new(&mut std::io::stderr())).join()
     } else {
-        checker.join()
+        builder.spawn_bfs().join()
     };
     checker.assert_properties();
     eprintln!("checked {} states", checker.unique_state_count());
