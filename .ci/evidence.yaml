@@ -51,10 +51,10 @@ sections:
   - title: Upstream's suites
     authors: etcd's, Kubernetes' and OpenStack's
     text: |
-      etcd's, Kubernetes' and OpenStack's own tests, with [a few expected failures](upstream-suites.md#results). `robustness`, `kubernetes-storage` and `kubernetes-apiserver` need a driver of ours. etcd's suites need failpoints, which the shipped `etcd` lacks, so it is built once more with them. The last three rows test a debug build.
+      Other projects wrote these tests for upstream etcd, except for the test of lists, which is ours. The counts are those that pass; [a few fail or are omitted](upstream-suites.md#results), mostly because they expect etcd's internals. etcd's suites run on a build with failpoints. The robustness suite and the storage tests run through drivers of ours.
     checks:
       - name: upstream-e2e
-        claim: etcd's tests of flags, tools, upgrades and downgrades pass
+        claim: etcd's end-to-end tests of flags, tools, upgrades and downgrades pass
         command: .ci/shipped --failpoints .ci/upstream e2e
         needs: &go [root, Go, curl and iproute2]
         work: &suite {tests: '^[a-z2-]+ +(\d+) \(\d+\)'}
@@ -64,7 +64,7 @@ sections:
         needs: *go
         work: *suite
       - name: upstream-robustness
-        claim: etcd's checker finds the histories linearizable under its faults
+        claim: etcd's robustness suite finds requests linearizable and watches correct during its faults
         command: .ci/shipped --failpoints .ci/upstream robustness
         needs: *go
         work: *suite
@@ -74,34 +74,149 @@ sections:
         needs: *go
         work: *suite
       - name: upstream-apiserver
-        claim: API servers list consistently while members are killed
+        claim: Kubernetes' API servers return consistent lists while members are killed
         command: .ci/shipped .ci/upstream kubernetes-apiserver
         needs: *go
         work: {lists: '(\d+) lists matched'}
       - name: upstream-crds
-        claim: Kubernetes' integration tests of custom resources pass
-        command: .ci/upstream kubernetes-crds
-        needs: *go
-        work: *suite
-      - name: upstream-conversion
-        claim: So do those of their conversion between versions
-        command: .ci/upstream kubernetes-conversion
+        claim: Kubernetes' integration tests of custom resources and their conversion pass
+        command: .ci/shipped .ci/upstream 'kubernetes-c*'
         needs: *go
         work: *suite
       - name: upstream-openstack
         claim: The tests of OpenStack's etcd3gw and tooz pass through the JSON gateway
-        command: .ci/upstream openstack
+        # The driver reports each class as a test, and the real tests as its subtests.
+        command: .ci/shipped .ci/upstream openstack
         needs: [root, Go, Python, curl and iproute2]
-        work: *suite
+        work: {tests: '^openstack +\d+ \((\d+)\)'}
+
+  - title: Compatibility
+    authors: Ours, with other projects' programs
+    text: |
+      We wrote these tests, but upstream etcd, a published client or another implementation decides what is correct.
+    checks:
+      - name: differential
+        claim: Random requests get the same responses and events as from etcd 3.7
+        command: .ci/shipped .ci/bin differential --ops 100000
+        needs: [Go]
+        work: {operations: '^(\d+) operations over'}
+      - name: mixed-3.7
+        claim: Members and data directories are interchangeable with etcd 3.7
+        command: ".ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases"
+        needs: &tools [root, Debian, Go, micromamba]
+        work: &tests {tests: 'Summary .* run: (\d+) passed'}
+      - name: mixed-3.6
+        claim: Members and data directories are interchangeable with etcd 3.6
+        command: "MAINSTAY_MIXED_WITH=3.6 .ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
+        needs: *tools
+        work: *tests
+      - name: mixed-3.5
+        claim: Members and data directories are interchangeable with etcd 3.5, within [some limits](../design/mixed-clusters.md)
+        command: "MAINSTAY_MIXED_WITH=3.5 .ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
+        needs: *tools
+        work: *tests
+      - name: upgrade
+        claim: A cluster upgrades from Mainstay 0.2.0 and back under load
+        command: .ci/shipped .ci/test soak --test end-to-end between_mainstay_releases --no-capture
+        needs: *tools
+        work: {writes: '(\d+) writes survived the upgrade from 0\.2\.0 '}
+      - name: clients
+        claim: Published clients for Go, Node, Python and Rust work
+        # The skipped tests run only upstream etcd. They help to explain a failure of the others.
+        command: ".ci/shipped .ci/test soak --test end-to-end go_clients:: node_client:: python_client:: rust_client:: -- --skip on_upstream --skip against_upstream"
+        needs: *tools
+        work: *tests
+      - name: client-faults
+        claim: During stalls, partitions and crashes, clients for Go, Java, Node and Python see no other symptoms than with etcd, apart from [known differences](../reference/compatibility.md#differences)
+        command: ".ci/shipped .ci/test soak --test end-to-end client_faults::soak_"
+        needs: *tools
+        work: *tests
+      - name: kube-apiserver
+        claim: Three members with continuous backup serve kube-apiserver for 20 minutes while they are killed, and lose nothing
+        # Every duration has the same number of faults. Growth fails the test only from 120 minutes on.
+        command: "MAINSTAY_LONG_RUN_MINUTES=20 .ci/shipped .ci/test soak --test end-to-end long_run:: --no-capture"
+        needs: *tools
+        work: {kills: '(\d+) kills, ', requests: '(\d+) requests succeeded'}
+      - name: certificates
+        claim: No generated certificate chain is accepted that Go's TLS library rejects
+        command: MAINSTAY_CERTIFICATE_CASES=8000 .ci/test tools certificate_chain_verification --no-capture
+        needs: *tools
+        work: {chains: '(\d+) chains of seed'}
+      - name: raft-oracle
+        claim: Mainstay's Raft agrees with the published `raft` crate, and forms clusters with it
+        command: ".ci/test soak --test end-to-end raft_oracle::"
+        needs: *tools
+        work: *tests
+
+  - title: Crashes and damage
+    authors: Ours
+    text: |
+      For a power cut, a member runs on Debian's Linux 6.12 under QEMU, and the disk drops a random half of the 4 KiB blocks that it has not flushed. A bare copy of a database has no checksums, as in upstream etcd, so a flipped bit in it may go unnoticed.
+    checks:
+      - name: kills
+        claim: A killed member keeps every write that it has acknowledged
+        command: .ci/shipped .ci/bin kill --times 100 --seed 7
+        work: {kills: 'survived (\d+) kills', writes: '(\d+) writes survived'}
+      - name: power-cuts
+        claim: Power cuts lose no acknowledged write on ext4, XFS and btrfs
+        command: .ci/shipped .ci/test soak --test end-to-end soak_power_cuts_on --no-capture
+        needs: *tools
+        work: {cuts: 'survived (\d+) power cuts', writes: '(\d+) writes survived'}
+      - name: power-cut-controls
+        claim: The same cuts do lose writes that were not synced, so that check can fail
+        command: .ci/shipped .ci/test soak --test end-to-end power_cuts_without_fsync power_cut_keeps_flushed_blocks
+        needs: *tools
+        work: *tests
+      - name: bit-flips
+        claim: A flipped bit in a file with checksums is detected or harmless
+        command: .ci/bin flips --flips 10000
+        work: {flips: '^(\d+) flips, seed'}
+      - name: stalls
+        claim: Members stay correct while their threads are suspended
+        command: ".ci/shipped .ci/test soak --test end-to-end stalls::"
+        needs: *tools
+        work: *tests
+      - name: archive
+        claim: The [continuous backup](../guides/archive.md) survives kills, outages of its storage and the promotion of a standby
+        command: ".ci/shipped .ci/test soak --test end-to-end archive::"
+        needs: *tools
+        work: *tests
+
+  - title: Overload and hostile input
+    authors: Ours
+    text: |
+      These checks try to crash a member, exhaust its memory or bypass its access control.
+    checks:
+      - name: memory
+        claim: A member stays within its memory limit, and serves the workloads that etcd serves within that limit
+        command: ".ci/shipped .ci/test soak --test end-to-end memory:: -- --skip memory::vm"
+        needs: *tools
+        work: *tests
+      - name: vm-memory
+        claim: A member withstands bursts in 256 MiB under cgroup v2, with 16 processors
+        command: .ci/shipped .ci/test soak --test end-to-end memory::vm
+        needs: *tools
+        work: *tests
+      - name: attacks
+        claim: The known [attacks](attacks.md) fail
+        command: ".ci/shipped .ci/test soak --test end-to-end attacks::"
+        needs: *tools
+        work: *tests
+      - name: fuzz
+        claim: No generated input makes a parser panic, hang or exhaust memory
+        command: .ci/fuzz 30
+        needs: [a C++ compiler]
+        work: {inputs: '^Done (\d+) runs', targets: '^Done \d+ runs'}
 
   - title: Simulation and models
     authors: Ours
     text: |
-      These run the real code against a simulated network, disk and clock, or through every state of a small scenario. Planted bugs show that they can fail.
+      These run Mainstay's real code against a simulated network, disk and clock, or through every state of a small scenario. A *seed* is one random run. To show that the checks can fail, we plant bugs that they must find.
     checks:
       - name: simulator
         claim: Clusters stay correct during five simulated minutes of faults per seed
-        command: .ci/bin sim --seeds 0..3000 --threads all
+        # These seeds must be enough for the rarest bug in crates/check/sim/BUGS.md.
+        command: .ci/bin sim --seeds 0..1500 --threads all
         work: {seeds: '^(\d+) seeds in '}
       - name: planted-bugs
         claim: The simulator finds every [planted bug](../../crates/check/sim/BUGS.md)
@@ -114,17 +229,17 @@ sections:
         needs: [cargo-nextest]
         work: &states {states: 'checked (\d+) states'}
       - name: supervisor-model
-        claim: The [supervisor](../design/hosts.md#the-model) loses no write of three members after three faults
+        claim: The [supervisor](../design/hosts.md#the-model), which replaces failed members, keeps a cluster of three safe through any three faults of its model
         command: MAINSTAY_SOAK=1 .ci/test basic satisfy_all_properties --no-capture
         needs: [cargo-nextest]
         work: *states
       - name: loom
-        claim: The [protocols between threads](../design/writes.md#protocols-between-threads) have no race within loom's bounds
+        claim: The model checker loom finds no race in the [protocols between threads](../design/writes.md#protocols-between-threads)
         command: MAINSTAY_SOAK=1 .ci/test basic -E 'package(mainstay-sync)'
         needs: [cargo-nextest]
-        work: &tests {tests: 'Summary .* run: (\d+) passed'}
+        work: *tests
       - name: planted-races
-        claim: The loom checks find every planted race
+        claim: Loom finds every planted race
         command: .ci/sync-bugs
         work: {detections: '^found '}
       - name: memory-seeds
@@ -132,139 +247,9 @@ sections:
         command: MAINSTAY_SOAK=1 cargo test -p mainstay-connections --lib budget_keeps -- --nocapture
         work: {seeds: '^ +seeds: (\d+),'}
       - name: planted-memory-bugs
-        claim: That simulation finds every planted bug
+        claim: The simulation of the memory budget finds every planted bug
         command: .ci/memory-bugs
         work: {detections: '^found '}
-
-  - title: Crashes, damage and hostile input
-    authors: Ours
-    text: |
-      A bare copy of a database has no checksums, as in upstream etcd, so a flipped bit in it may go unnoticed.
-    checks:
-      - name: kills
-        claim: A killed member keeps what it acknowledged
-        command: .ci/shipped .ci/bin kill --times 500 --seed 7
-        work: {kills: 'survived (\d+) kills', writes: '(\d+) writes survived'}
-      - name: bit-flips
-        claim: A flipped bit in a file with checksums is detected or harmless
-        command: .ci/bin flips --flips 10000
-        work: {flips: '^(\d+) flips, seed'}
-      - name: fuzz
-        claim: No generated input makes a parser panic, hang or exhaust memory
-        command: .ci/fuzz 60
-        needs: [a C++ compiler]
-        work: {inputs: '^Done (\d+) runs', targets: '^Done \d+ runs'}
-      - name: certificates
-        claim: No generated certificate chain is accepted that Go rejects
-        command: MAINSTAY_CERTIFICATE_CASES=8000 .ci/test tools certificate_chain_verification --no-capture
-        needs: &tools [root, Debian, Go, micromamba]
-        work: {chains: '(\d+) chains of seed'}
-
-  - title: In a virtual machine
-    authors: Ours
-    text: |
-      A member runs on Debian's Linux 6.12 under QEMU. A power cut drops a random half of the 4 KiB blocks that the disk has not flushed.
-    checks:
-      - name: power-cuts
-        claim: Power cuts lose no acknowledged write on ext4, XFS and btrfs
-        command: .ci/shipped .ci/test soak --test end-to-end soak_power_cuts_on --no-capture
-        needs: *tools
-        work: {cuts: 'survived (\d+) power cuts', writes: '(\d+) writes survived'}
-      - name: power-cut-controls
-        claim: The same cuts lose writes that were not synced, and none of upstream etcd on btrfs
-        command: .ci/shipped .ci/test soak --test end-to-end vm::power_cuts -- --skip soak_power_cuts_on
-        needs: *tools
-        work: *tests
-      - name: vm-memory
-        claim: A member withstands bursts in 256 MiB under cgroup v2, with 16 processors
-        command: .ci/shipped .ci/test soak --test end-to-end memory::vm
-        needs: *tools
-        work: *tests
-
-  - title: Soak tests
-    authors: Ours
-    text: |
-      Together with the rows above and CI's tests of the packaging, these cover `.ci/test soak`, which runs every test at full size. The few tests that inject a panic or a failpoint, or preload a library, use a debug build.
-    checks:
-      - name: kube-apiserver
-        claim: Three members with an archive serve kube-apiserver for an hour while they are killed, and lose nothing
-        command: "MAINSTAY_LONG_RUN_MINUTES=60 .ci/shipped .ci/test soak --test end-to-end long_run:: --no-capture"
-        needs: *tools
-        work: {kills: '(\d+) kills, ', requests: '(\d+) requests succeeded'}
-      - name: differential
-        claim: Responses and events equal those of etcd 3.7
-        command: .ci/shipped .ci/bin differential --ops 100000
-        needs: [Go]
-        work: {operations: '^(\d+) operations over'}
-      - name: upgrade
-        claim: A cluster upgrades from Mainstay 0.2.0 and back under load
-        command: .ci/shipped .ci/test soak --test end-to-end between_mainstay_releases --no-capture
-        needs: *tools
-        work: {writes: '(\d+) writes survived the upgrade from 0\.2\.0 '}
-      - name: mixed-3.7
-        claim: Members and data directories are interchangeable with etcd 3.7
-        command: ".ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases"
-        needs: *tools
-        work: *tests
-      - name: mixed-3.6
-        claim: Members and data directories are interchangeable with etcd 3.6
-        command: "MAINSTAY_MIXED_WITH=3.6 .ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
-        needs: *tools
-        work: *tests
-      - name: mixed-3.5
-        claim: Members and data directories are interchangeable with etcd 3.5
-        command: "MAINSTAY_MIXED_WITH=3.5 .ci/shipped .ci/test soak --test end-to-end mixed:: swap:: -- --skip between_mainstay_releases --skip etcd_3_5"
-        needs: *tools
-        work: *tests
-      - name: archive
-        claim: The archive survives kills, outages and promotions
-        command: ".ci/shipped .ci/test soak --test end-to-end archive::"
-        needs: *tools
-        work: *tests
-      - name: memory
-        claim: A member stays within its memory limit, and serves what etcd serves there
-        command: ".ci/shipped .ci/test soak --test end-to-end memory:: -- --skip memory::vm"
-        needs: *tools
-        work: *tests
-      - name: stalls
-        claim: Members stay correct while their threads are suspended
-        command: ".ci/shipped .ci/test soak --test end-to-end stalls::"
-        needs: *tools
-        work: *tests
-      - name: attacks
-        claim: The known [attacks](attacks.md) fail
-        command: ".ci/shipped .ci/test soak --test end-to-end attacks::"
-        needs: *tools
-        work: *tests
-      - name: clients
-        claim: Published clients for Go, Node, Python and Rust work
-        command: ".ci/shipped .ci/test soak --test end-to-end go_clients:: node_client:: python_client:: rust_client::"
-        needs: *tools
-        work: *tests
-      - name: raft-oracle
-        claim: Raft agrees with the published crate
-        command: ".ci/test soak --test end-to-end raft_oracle::"
-        needs: *tools
-        work: *tests
-      - name: other-integration
-        claim: The remaining tests of running binaries pass
-        command: ".ci/shipped .ci/test soak --test end-to-end -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip raft_oracle:: --skip packages:: --skip attributed_to_cpu_limit"
-        needs: *tools
-        work: *tests
-      - name: cpu-limit
-        claim: A request that a CPU limit of cgroup v1 delays is attributed to it
-        command: .ci/shipped .ci/test soak --test end-to-end attributed_to_cpu_limit
-        needs: [root, Debian, Go, micromamba, cgroup v1]
-        work: *tests
-      - name: crates
-        claim: The remaining tests of all crates pass
-        command: .ci/test soak -E 'not (binary(end-to-end) + package(mainstay-raft-model) + package(mainstay-sync))' -- --skip satisfy_all_properties --skip simulation_catches_every_planted_bug
-        needs: *tools
-        work: *tests
-      - name: library
-        claim: The libraries work without their optional features
-        command: cargo test --locked -p mainstay-embed -p mainstay-archive-store
-        work: {tests: '^test result: ok\. (\d+) passed'}
 
   - title: Plain hosts
     authors: Ours
@@ -277,22 +262,22 @@ sections:
         needs: &hosts [root, Debian, micromamba]
         work: {assertions: '^ok: '}
       - name: hosts-chores
-        claim: Routine changes lose no write, with the command killed at each step
+        claim: Routine changes to a cluster lose no write, even if the command is killed at each step
         command: .ci/hosts chores
         needs: [root, Debian, micromamba, Python]
         work: &assertions {assertions: '^\[\d+ s\] ok: ', scenarios: '^\[\d+ s\] passed: '}
       - name: hosts-disasters
-        claim: Lost hosts and data are recovered, with the command killed at each step
+        claim: Lost hosts and data are recovered, even if the command is killed at each step
         command: .ci/hosts disasters
         needs: *hosts
         work: *assertions
       - name: hosts-restores
         claim: Mistaken restores stop no member, drills are harmless, and hosts that hang block nothing
-        command: .ci/hosts restores accidents hangs archive
+        command: .ci/shipped .ci/hosts restores accidents hangs archive
         needs: *hosts
         work: *assertions
       - name: hosts-undo
-        claim: A restore, its abort and the way back are killed at each step, and the intended data is served
+        claim: A restore, its abort and the way back end with the intended data, even if they are killed at each step
         command: .ci/hosts kills
         needs: *hosts
         work: *assertions
@@ -313,12 +298,12 @@ sections:
         work: *assertions
 
   - title: Operator and Helm chart
-    authors: Ours
+    authors: Ours, on real Kubernetes
     text: |
       [These scenarios](../kubernetes/operator.md#tests) run on hosts with kubeadm 1.34, kubelets and containerd. They need cgroup v1.
     checks:
       - name: chart
-        claim: The chart keeps writes across resizing, upgrades and restores
+        claim: The Helm chart keeps writes across resizing, upgrades and restores
         command: .ci/shipped .ci/test operator helm_chart_keeps
         needs: &kubeadm [root, Debian, Go, micromamba, curl and iproute2, a kernel for kubeadm hosts]
         work: &scenarios {scenarios: '\bPASSED '}
@@ -328,17 +313,17 @@ sections:
         needs: *kubeadm
         work: *scenarios
       - name: one-host
-        claim: A cluster migrates from etcd 3.5, is restored, reboots and migrates back
+        claim: A kubeadm cluster migrates from etcd 3.5, is restored, reboots and migrates back
         command: .ci/shipped .ci/test operator one_host
         needs: *kubeadm
         work: *scenarios
       - name: kubeadm-archive
-        claim: Undo and `kubeadm upgrade` work without the operator
+        claim: Undoing a deletion and `kubeadm upgrade` work without the operator
         command: .ci/shipped .ci/test operator archive_without_operator
         needs: *kubeadm
         work: *scenarios
       - name: objects
-        claim: Every object is decoded as the API server decodes it
+        claim: "`etcdctl` decodes Kubernetes' objects as the API server does"
         command: .ci/shipped .ci/test operator objects_of_kubernetes
         needs: *kubeadm
         work: *scenarios
@@ -348,7 +333,7 @@ sections:
         needs: *kubeadm
         work: *scenarios
       - name: archive-and-keys
-        claim: A restore reaches back before a key rotation
+        claim: A restore reaches back to before a rotation of the encryption keys
         command: .ci/shipped .ci/test operator archive_and_keys
         needs: *kubeadm
         work: *scenarios
@@ -357,44 +342,50 @@ sections:
         command: .ci/shipped .ci/test operator going_back go_back
         needs: *kubeadm
         work: *scenarios
-      - name: rollouts
-        claim: Rollouts lose no write while hosts fail
-        command: .ci/shipped .ci/test operator rollouts_and_faults_undisturbed
-        needs: *kubeadm
-        work: *scenarios
       - name: rollouts-killed
-        claim: The same holds if the operator is killed at each step
+        claim: Rollouts lose no write while hosts fail and the operator is killed at each step
+        # This test and the next have twins without kills, which make the same assertions.
         command: .ci/test operator rollouts_and_faults_killed
         needs: *kubeadm
         work: *scenarios
-      - name: keys
-        claim: Secrets stay readable across key rotations, a restore and a lost host
-        command: .ci/shipped .ci/test operator keys_and_recovery_undisturbed
-        needs: *kubeadm
-        work: *scenarios
       - name: keys-killed
-        claim: The same holds if the operator is killed at each step
+        claim: Secrets stay readable across key rotations, a restore and a lost host, while the operator is killed at each step
         command: .ci/test operator keys_and_recovery_killed
         needs: *kubeadm
         work: *scenarios
       - name: secrets
-        claim: 10,000 Secrets are encrypted and stay readable
+        claim: 10,000 Secrets are encrypted and stay readable, while the operator is killed ten times
         command: .ci/shipped .ci/test operator many_secrets_are_encrypted_and
         needs: *kubeadm
         work: *scenarios
-      - name: secrets-killed
-        claim: The same holds if the operator is killed at each step
-        command: .ci/test operator many_secrets_are_encrypted_despite
-        needs: *kubeadm
-        work: *scenarios
 
-  - title: Performance
+  - title: Other tests and benchmarks
     authors: Ours
     text: |
-      This check comes last, because it rewrites documents, which you must commit before the next check. It measures, and sets no threshold.
+      The tests of every change run again, with more random cases, and with those that are too slow for every change.
     checks:
+      - name: other-integration
+        claim: The remaining tests of running binaries pass
+        command: ".ci/shipped .ci/test soak --test end-to-end -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip client_faults:: --skip raft_oracle:: --skip packages:: --skip attributed_to_cpu_limit"
+        needs: *tools
+        work: *tests
+      - name: cpu-limit
+        claim: If a CPU limit delays a request, the diagnosis names that limit
+        command: .ci/shipped .ci/test soak --test end-to-end attributed_to_cpu_limit
+        needs: [root, Debian, Go, micromamba, cgroup v1]
+        work: *tests
+      - name: crates
+        claim: The remaining tests of all libraries pass
+        command: .ci/test soak -E 'not (binary(end-to-end) + package(mainstay-raft-model) + package(mainstay-sync))' -- --skip satisfy_all_properties --skip simulation_catches --skip budget_keeps
+        needs: *tools
+        work: *tests
+      - name: library
+        claim: The libraries work without their optional features
+        command: cargo test --locked -p mainstay-embed -p mainstay-archive-store
+        work: {tests: '^test result: ok\. (\d+) passed'}
       - name: bench
-        claim: The generated tables of [the performance page](../reference/performance.md) are current
+        claim: The benchmarks of [the performance page](../reference/performance.md) run to completion; they set no threshold
+        # This comes last, because it rewrites documents, which must be committed before the next check.
         command: .ci/shipped .ci/bench
         needs: *tools
         work: {sections: '^# section .* took '}

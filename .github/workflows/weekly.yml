@@ -41,7 +41,7 @@ jobs:
       matrix:
         check: ${{ fromJSON(needs.select-checks.outputs.checks) }}
     runs-on: ubuntu-24.04
-    # On two cores, the longest check has taken 89 minutes, and the slowest optimized build 88.
+    # A check should take at most about 100 minutes on two cores. The optimized build has taken up to 88.
     timeout-minutes: 240
     container:
       image: rust:bookworm
