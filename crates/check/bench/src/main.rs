@@ -107,7 +107,8 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<Figures> {
             memory::run_benchmark(&prepare_comparison(servers, defaults)?, only).await?;
         }
         BenchCommand::Failover { servers, times, fault } => {
-            let config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
+            let defaults = ScenarioDefaults { rounds: 6, ..MINIMAL_DEFAULTS };
+            let config = prepare_comparison(servers, defaults)?;
             return failover::run_benchmark(&config, usize::from(*times), fault).await;
         }
         BenchCommand::Faults { servers, volumes, only } => {
@@ -203,6 +204,7 @@ fn prepare_comparison(
         rounds: args.rounds.unwrap_or(defaults.rounds).into(),
         key_count: args.size.keys.unwrap_or(defaults.key_count),
         value_bytes: args.size.value.unwrap_or(defaults.value_bytes),
+        settle_time: args.settle,
         warm_up: args.size.warm_up,
         duration: args.size.seconds.unwrap_or(DEFAULT_WORKLOAD_DURATION),
     };

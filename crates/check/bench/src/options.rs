@@ -86,8 +86,8 @@ pub(crate) enum BenchCommand {
     Failover {
         #[command(flatten)]
         servers: ServerArgs,
-        /// How many times each fault is injected.
-        #[arg(long, default_value_t = 30, value_parser = value_parser!(u16).range(1..))]
+        /// How many times each fault is injected in each round.
+        #[arg(long, default_value_t = 5, value_parser = value_parser!(u16).range(1..))]
         times: u16,
         /// Inject only these faults: kill, pause, end (SIGTERM), or partition (requires root).
         #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
@@ -208,6 +208,10 @@ pub(crate) struct ServerArgs {
     /// How many times the benchmark runs on each server.
     #[arg(long, value_parser = value_parser!(u16).range(1..))]
     pub(crate) rounds: Option<u16>,
+    /// Time that the disk gets to recover before each run (supported by compare, cluster, bulk and
+    /// hostile).
+    #[arg(long, value_name = "SECONDS", default_value = "0", value_parser = parse_seconds)]
+    pub(crate) settle: Duration,
     #[command(flatten)]
     pub(crate) size: SizeArgs,
 }

@@ -56,15 +56,16 @@ impl<T> IndexMut<Side> for PerSide<T> {
     }
 }
 
-/// Returns the order in which the sides run: A B, then B A, and so on. Alternating the order makes
-/// a gradual change in the machine's speed affect both sides equally.
+/// Returns the order of the sides in each round: A B, then B A, and so on. Alternating the order
+/// makes a gradual change in the machine's speed affect both sides equally.
+pub(crate) fn round_orders(rounds: usize) -> impl Iterator<Item = [Side; 2]> {
+    let orders = [[Side::Mainstay, Side::Reference], [Side::Reference, Side::Mainstay]];
+    orders.into_iter().cycle().take(rounds)
+}
+
+/// Returns the runs of all [`round_orders`], for scenarios that run one side at a time.
 pub(crate) fn run_order(rounds: usize) -> Vec<Side> {
-    (0..rounds)
-        .flat_map(|round| match round % 2 {
-            0 => [Side::Mainstay, Side::Reference],
-            _ => [Side::Reference, Side::Mainstay],
-        })
-        .collect()
+    round_orders(rounds).flatten().collect()
 }
 
 /// Returns the median, or 0 if `values` is empty.

@@ -80,7 +80,7 @@ pub(super) const EXCERPT_CHARTS: [ExcerptChart; 2] = [
     },
 ];
 
-const REQUESTS_SIZE: &str = "--rounds 3 --seconds 10 --warm-up 0.5 --keys 10000";
+const REQUESTS_SIZE: &str = "--rounds 3 --settle 5 --seconds 10 --warm-up 0.5 --keys 10000";
 const SMOKE_SIZE: &str = "--rounds 1 --seconds 0.3 --warm-up 0.1 --keys 1000";
 
 /// The sections in the order in which they are measured, with the most important ones first.
@@ -131,7 +131,7 @@ pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "cloud-bulk",
         scenario: "bulk --conditions cloud",
-        size: "--rounds 2 --keys 300000",
+        size: "--rounds 2 --settle 5 --keys 300000",
         smoke_size: SMOKE_SIZE,
         charts: &[Chart {
             file_name: "bulk.svg",
@@ -154,7 +154,7 @@ pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "small-bulk",
         scenario: "bulk --conditions small",
-        size: "--rounds 2 --keys 100000",
+        size: "--rounds 2 --settle 5 --keys 100000",
         smoke_size: SMOKE_SIZE,
         charts: &[],
         headlines: &[],
@@ -188,8 +188,8 @@ pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "failover",
         scenario: "failover --fault kill,pause",
-        size: "--times 5",
-        smoke_size: "--times 1",
+        size: "--rounds 2 --times 5",
+        smoke_size: "--rounds 1 --times 1",
         charts: &[],
         headlines: &[Headline {
             label: "Median time without writes after the leader is killed",
@@ -200,8 +200,8 @@ pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "faults",
         scenario: "faults",
-        size: "--seconds 14",
-        smoke_size: "--seconds 2 --only hung-follower,paused-leader",
+        size: "--rounds 2 --seconds 14",
+        smoke_size: "--rounds 2 --seconds 2 --only hung-follower,paused-leader",
         charts: &[],
         headlines: &[
             Headline {
@@ -224,8 +224,8 @@ pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "kubernetes",
         scenario: "kubernetes",
-        size: "--seconds 40",
-        smoke_size: "--seconds 2 --only slow-300ms",
+        size: "--rounds 2 --seconds 40",
+        smoke_size: "--rounds 2 --seconds 2 --only slow-300ms",
         charts: &[],
         headlines: &[],
     },
@@ -240,8 +240,8 @@ pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "hostile",
         scenario: "hostile",
-        size: "--rounds 1 --seconds 3",
-        smoke_size: "--seconds 0.3 --warm-up 0.1 --attacks nothing,ping-flood",
+        size: "--rounds 3 --settle 5 --seconds 3",
+        smoke_size: "--settle 0.1 --seconds 0.3 --warm-up 0.1 --attacks nothing,ping-flood",
         charts: &[],
         headlines: &[],
     },

@@ -100,6 +100,7 @@ async fn benchmark_server(
     let revision = create_database(config, &spec).await.context("filling")?;
     let database_mb = file_size_bytes(&spec.data_dir.join("member/snap/db")) / MB;
     evict_from_page_cache(&spec.data_dir)?;
+    config.settle_disk().await?;
 
     let spawned_at = Instant::now();
     let server = ServerProcess::spawn(&spec)?;

@@ -56,6 +56,7 @@ async fn benchmark_cluster(
     certificates: Option<&Certificates>,
     workloads: &[Workload],
 ) -> anyhow::Result<Vec<WorkloadResult>> {
+    config.settle_disk().await?;
     let cluster = BenchCluster::start(config, side, certificates, None).await?;
     let name = side.name();
     let leader_index = cluster.wait_for_leader().await?;

@@ -1,5 +1,6 @@
 //! Compares two single-member servers on each workload, running them alternately on the same disk.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ pub(crate) struct ComparisonConfig {
     pub(crate) rounds: usize,
     pub(crate) key_count: u64,
     pub(crate) value_bytes: usize,
+    /// How long the disk stays idle before each run.
+    pub(crate) settle_time: Duration,
     /// How long a workload runs before its measurement starts.
     pub(crate) warm_up: Duration,
     /// How long each workload is measured.
@@ -80,6 +83,22 @@ impl ComparisonConfig {
         } else {
             run_order(self.rounds)
         }
+    }
+
+    /// Lets the disk finish the work that the previous run has left, unless `--settle` is zero.
+    ///
+    /// Discarding the blocks of a deleted data directory can stall syncs for seconds afterwards.
+    /// Without a pause, that would count against whichever server starts faster.
+    pub(crate) async fn settle_disk(&self) -> anyhow::Result<()> {
+        if self.settle_time.is_zero() {
+            return Ok(());
+        }
+
+        // The discards begin only when the journal has committed the deletion.
+        let directory = File::open(&self.directory)?;
+        rustix::fs::syncfs(directory).context("syncing the file system")?;
+        tokio::time::sleep(self.settle_time).await;
+        Ok(())
     }
 
     /// Fills the server with keys if any of `workloads` needs them, and returns the key space.
@@ -180,6 +199,7 @@ async fn benchmark_server(
 ) -> anyhow::Result<Vec<WorkloadResult>> {
     let name = spec.name;
     remove_data_dir(&spec.data_dir)?;
+    config.settle_disk().await?;
     let (server, _) = ServerProcess::start(spec).await?;
     let key_space = config
         .fill_if_needed(workloads, &server.endpoint)

@@ -15,7 +15,7 @@ use crate::measure::figures::{Figures, Measure};
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::report::print_line;
 use crate::measure::servers::binary_version;
-use crate::measure::stats::{PerSide, Side, run_order};
+use crate::measure::stats::{Side, run_order};
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
 
@@ -27,8 +27,6 @@ const PUT_TIMEOUT: Duration = Duration::from_millis(250);
 const PUT_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for the first acknowledged put after the fault.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of failovers that are measured on one cluster before switching to the other binary.
-const FAILOVERS_PER_RUN: usize = 5;
 
 /// The way in which the leader fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +56,7 @@ const FAILOVER_CASES: [FailoverCase; 4] = [
     },
 ];
 
-/// Injects each fault, or only the `selection`, `repetitions` times per side and prints the table.
+/// Injects each fault, or only the `selection`, `repetitions` times per run and prints the table.
 pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
     repetitions: usize,
@@ -96,11 +94,10 @@ pub(crate) async fn run_benchmark(
             LeaderFault::Killed | LeaderFault::Paused | LeaderFault::Terminated => None,
         };
 
-        let mut remaining_counts = PerSide { mainstay: repetitions, reference: repetitions };
-        for side in run_order(repetitions.div_ceil(FAILOVERS_PER_RUN)) {
-            let count = FAILOVERS_PER_RUN.min(remaining_counts[side]);
-            remaining_counts[side] -= count;
-            for outage_ms in measure_failovers(config, side, fault, count, hosts.as_ref()).await? {
+        for side in run_order(config.rounds) {
+            let outages_ms =
+                measure_failovers(config, side, fault, repetitions, hosts.as_ref()).await?;
+            for outage_ms in outages_ms {
                 let values = [(Measure::Outage, outage_ms), (Measure::Longest, outage_ms)];
                 figures.add_run(label, side, &values);
             }

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use crate::measure::figures::{Figures, Measure};
 use crate::measure::grpc_client::Connection;
 use crate::measure::report::print_line;
-use crate::measure::stats::Side;
+use crate::measure::stats::{PerSide, Side, round_orders};
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
 use crate::scenarios::select_cases;
@@ -160,18 +160,21 @@ pub(crate) async fn run_benchmark(
     let mut figures = Figures::default();
     let mut regressions = Vec::new();
     for case @ (name, ..) in cases {
-        print_line(&format!("# {name}, for {:?}", config.duration));
-        let (mainstay_result, reference_result) = tokio::join!(
-            measure_impact(config, Side::Mainstay, file_system, case),
-            measure_impact(config, Side::Reference, file_system, case)
-        );
-        let mainstay = mainstay_result.context(*name)?;
-        let reference = reference_result.context(*name)?;
+        for [first_side, second_side] in round_orders(config.rounds) {
+            print_line(&format!("# {name}, for {:?}", config.duration));
+            let (first_result, second_result) = tokio::join!(
+                measure_impact(config, first_side, file_system, case),
+                measure_impact(config, second_side, file_system, case)
+            );
+            let mut impacts = PerSide::<FaultImpact>::default();
+            impacts[first_side] = first_result.context(*name)?;
+            impacts[second_side] = second_result.context(*name)?;
 
-        figures.add_run(name, Side::Mainstay, &mainstay.to_figures());
-        figures.add_run(name, Side::Reference, &reference.to_figures());
-        if is_regression(&mainstay, &reference) {
-            regressions.push(*name);
+            figures.add_run(name, Side::Mainstay, &impacts.mainstay.to_figures());
+            figures.add_run(name, Side::Reference, &impacts.reference.to_figures());
+            if is_regression(&impacts.mainstay, &impacts.reference) {
+                regressions.push(*name);
+            }
         }
     }
 

@@ -201,6 +201,7 @@ async fn run_attack(
     attack: Attack,
 ) -> anyhow::Result<AttackResult> {
     remove_data_dir(&spec.data_dir)?;
+    config.settle_disk().await?;
     let (server, _) = ServerProcess::start(spec).await?;
     store_large_values(&server.endpoint).await?;
     let healthy_connection = Connection::open(&server.endpoint).await?;

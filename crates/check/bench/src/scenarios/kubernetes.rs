@@ -1,8 +1,8 @@
 //! Measures what the users of a real Kubernetes control plane notice of slow or hung disks.
 //!
 //! The layout is kubeadm's: each of three hosts has a member, an API server, and a controller
-//! manager that uses this API server. Only the members' data is on the bad disks. Every case starts
-//! a new control plane for each side, and both sides then get the fault concurrently.
+//! manager that uses this API server. Only the members' data is on the bad disks. Every round of a
+//! case starts a new control plane for each side, and both sides then get the fault concurrently.
 
 mod load;
 
@@ -17,7 +17,7 @@ use mainstay_volume::FileSystem;
 use crate::measure::figures::{Figures, Measure};
 use crate::measure::report::print_line;
 use crate::measure::servers::remove_data_dir;
-use crate::measure::stats::Side;
+use crate::measure::stats::{Side, round_orders};
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
 use crate::scenarios::select_cases;
@@ -75,15 +75,17 @@ pub(crate) async fn run_benchmark(
     );
     config.print_versions()?;
 
-    let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} cases ({elapsed})")?;
-    let progress = ProgressBar::new(cases.len() as u64).with_style(style);
+    let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} rounds ({elapsed})")?;
+    let progress = ProgressBar::new((cases.len() * config.rounds) as u64).with_style(style);
     progress.enable_steady_tick(Duration::from_secs(1));
 
     let mut figures = Figures::default();
     for case @ (name, ..) in cases {
-        progress.suspend(|| print_line(&format!("# {name}, for {:?}", config.duration)));
-        measure_case(config, file_system, case, &mut figures).await.context(*name)?;
-        progress.inc(1);
+        for sides in round_orders(config.rounds) {
+            progress.suspend(|| print_line(&format!("# {name}, for {:?}", config.duration)));
+            measure_round(config, file_system, case, sides, &mut figures).await.context(*name)?;
+            progress.inc(1);
+        }
     }
     progress.finish_and_clear();
 
@@ -91,16 +93,17 @@ pub(crate) async fn run_benchmark(
     Ok(figures)
 }
 
-/// Adds the row of one case to `figures`.
-async fn measure_case(
+/// Starts the `sides` in the given order, and adds one round of a case to `figures`.
+async fn measure_round(
     config: &ComparisonConfig,
     file_system: FileSystem,
     &(name, fault, endpoints): &Case,
+    sides: [Side; 2],
     figures: &mut Figures,
 ) -> anyhow::Result<()> {
     // Starting takes much CPU time, so no side gets its fault until both are running.
     let mut planes = Vec::new();
-    for side in [Side::Mainstay, Side::Reference] {
+    for side in sides {
         planes.push(ControlPlane::start(config, side, file_system, endpoints).await?);
     }
     tokio::time::sleep(SETTLE_TIME).await;

@@ -445,6 +445,7 @@ mod tests {
             rounds: 1,
             key_count: 1,
             value_bytes: 1,
+            settle_time: Duration::ZERO,
             warm_up: Duration::ZERO,
             duration: Duration::ZERO,
         };
