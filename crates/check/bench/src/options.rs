@@ -28,7 +28,7 @@ errors or misses events. LOAD is one of:
 #[derive(Parser)]
 #[command(name = "bench", after_help = ROWS_HELP)]
 pub(crate) enum BenchCommand {
-    /// Measure and regenerate docs/reference/performance.md and the README's table. Requires root.
+    /// Measure and regenerate the published tables and charts. Requires root.
     Report(ReportArgs),
     /// Generate load for a server that is already running.
     Run(RunArgs),
@@ -295,7 +295,7 @@ pub(crate) struct ReportArgs {
     /// Measure only these sections now.
     #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
     pub(crate) only: Vec<String>,
-    /// Measure briefly, accept debug builds, and write the documents below --dir.
+    /// Measure briefly, accept debug builds, and write the tables below --dir.
     #[arg(long)]
     pub(crate) smoke: bool,
 }

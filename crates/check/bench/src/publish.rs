@@ -1,17 +1,19 @@
 //! Implements `bench report`, which measures and regenerates the published performance figures.
 //!
-//! [`sections`] defines what is measured and where it appears. Each section's result is saved under
-//! the checksums of the two servers, so running the command again measures only what is missing.
-//! [`documents`] are written once all sections have a result.
+//! [`sections`] defines what is measured. Each section's result is saved under the checksums of the
+//! two servers, so running the command again measures only what is missing. Once all sections have
+//! a result, [`documents`] writes their tables to the results page. The [`summaries`] in the README
+//! and on the performance page are drawn from that page, so they can change without measuring.
 
 mod charts;
 mod documents;
 mod results;
 mod sections;
+mod summaries;
 
 use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -40,7 +42,7 @@ pub(crate) fn run_report(args: &ReportArgs, run_command: CommandRunner) -> anyho
         );
     }
     let results_dir = prepare_results_dir(args)?;
-    documents::check_markers()?;
+    documents::check_current_documents()?;
     let provenance = Provenance::load_or_create(&results_dir, args)?;
 
     let mut results = Vec::new();
@@ -68,8 +70,12 @@ pub(crate) fn run_report(args: &ReportArgs, run_command: CommandRunner) -> anyho
         missing_names.join(", ")
     );
 
-    let output_dir = if args.smoke { &results_dir } else { Path::new(".") };
-    documents::write(output_dir, &provenance, &results)
+    let page = documents::render_results_page(&provenance, &results)?;
+    if args.smoke {
+        // It lacks rows that the summaries need.
+        return documents::write_file(&results_dir.join("benchmarks.md"), &page);
+    }
+    documents::publish(&page)
 }
 
 /// Refuses debug builds, and creates the directory for the results of these two servers.

@@ -113,15 +113,15 @@ impl Measure {
 
 /// The values of one measure in one row, in the order of the rounds.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Figure {
-    pub(crate) row: String,
+struct Figure {
+    row: String,
     measure: Measure,
     runs: PerSide<Vec<f64>>,
 }
 
 impl Figure {
     /// Returns the value that represents the runs of each side.
-    pub(crate) fn summarize(&self) -> PerSide<f64> {
+    fn summarize(&self) -> PerSide<f64> {
         self.runs.map(|values| match self.measure.spec().summary {
             Summary::Maximum => values.iter().copied().fold(0.0, f64::max),
             _ => median(values.iter().copied()),
@@ -180,10 +180,6 @@ impl Figures {
                 self.cells.push(Figure { row: row.to_owned(), measure, runs });
             }
         }
-    }
-
-    pub(crate) fn column(&self, measure: Measure) -> impl Iterator<Item = &Figure> {
-        self.cells.iter().filter(move |cell| cell.measure == measure)
     }
 
     pub(crate) fn to_markdown(&self) -> String {
