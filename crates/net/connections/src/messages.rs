@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::HeaderMap;
 use mainstay_grpc::{
     Code, MessageEncoding, PREFIX_BYTES, Status, extract_payload, first_message_len,
@@ -272,7 +272,7 @@ pub struct GrpcMessageReader<B: http_body::Body<Data = Bytes> + Unpin> {
     /// Converts an error from the body into the status of the call.
     on_error: fn(&B::Error) -> Status,
     /// The start of a message that spans several frames.
-    partial_message: BytesMut,
+    partial_message: Vec<u8>,
     /// The unread part of the most recent DATA frame.
     chunk: Bytes,
     /// A complete message, including its prefix, that needs memory before it is decompressed.
@@ -295,7 +295,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
             encoding,
             max_bytes,
             on_error,
-            partial_message: BytesMut::new(),
+            partial_message: Vec::new(),
             chunk: Bytes::new(),
             compressed_message: None,
             reservation,
@@ -373,11 +373,10 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
             if is_complete && self.partial_message.is_empty() {
                 return Poll::Ready(Ok(Some(self.chunk.split_to(missing_len))));
             } else if is_complete {
-                return Poll::Ready(Ok(Some(std::mem::take(&mut self.partial_message).freeze())));
+                return Poll::Ready(Ok(Some(std::mem::take(&mut self.partial_message).into())));
             } else if !self.chunk.is_empty() {
-                self.partial_message.reserve(missing_len);
-                let copy_len = missing_len.min(self.chunk.len());
-                self.partial_message.extend_from_slice(&self.chunk.split_to(copy_len));
+                let data = self.chunk.split_to(missing_len.min(self.chunk.len()));
+                append_to_message(&mut self.partial_message, &data, missing_len);
                 continue;
             }
 
@@ -394,6 +393,43 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
                 None => return Poll::Ready(Err(Status::internal("unexpected EOF"))),
             }
             self.reservation.record_received_bytes(self.chunk.len());
+        }
+    }
+}
+
+/// Appends `data` to a message that lacks `missing_len` bytes. Its buffer stays within twice the
+/// received length, and ends at exactly the announced one.
+///
+/// Only received bytes are charged to a client. A buffer of the announced length would often reuse
+/// pages that the process has touched, and hold them while the request waits for its turn.
+fn append_to_message(message: &mut Vec<u8>, data: &[u8], missing_len: usize) {
+    if data.len() > message.capacity() - message.len() {
+        message.reserve_exact((message.len() + 2 * data.len()).min(missing_len));
+    }
+    message.extend_from_slice(data);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffer_of_incomplete_message_grows_with_received_data() {
+        const MESSAGE_BYTES: usize = 1_000_000;
+
+        for frame_bytes in [1, 1_000, 16 << 10, MESSAGE_BYTES] {
+            let mut message = Vec::new();
+            let mut allocation_count = 0;
+            for data in vec![7; MESSAGE_BYTES].chunks(frame_bytes) {
+                let old_capacity = message.capacity();
+                let missing_len = MESSAGE_BYTES - message.len();
+                append_to_message(&mut message, data, missing_len);
+
+                assert!(message.capacity() <= 2 * message.len());
+                allocation_count += usize::from(message.capacity() != old_capacity);
+            }
+            assert_eq!(message.capacity(), MESSAGE_BYTES);
+            assert!(allocation_count <= 20, "{allocation_count} for frames of {frame_bytes}");
         }
     }
 }
