@@ -303,7 +303,7 @@ impl LocalMember {
     }
 
     /// Returns the newest view, or `Unavailable` while a snapshot is installed.
-    fn view(&self) -> Result<Arc<View>, Status> {
+    pub(crate) fn view(&self) -> Result<Arc<View>, Status> {
         self.handle.view().map_err(IntoStatus::into_status)
     }
 

@@ -46,6 +46,13 @@ impl DeferredReads {
         DeferredReads { reads, view }
     }
 
+    /// Switches to a newer view, unless a compaction has removed what one of the reads needs.
+    pub fn switch_view(&mut self, view: Arc<View>) {
+        if self.reads.iter().all(|read| view.can_serve(&read.query)) {
+            self.view = view;
+        }
+    }
+
     /// Returns how many keys [`ResponseEncoder::new`] may examine, or `None` if selecting keys
     /// requires their values.
     pub fn examined_keys_max(&self) -> Option<usize> {

@@ -106,9 +106,7 @@ impl RangeChunks {
     /// Switches to a newer view, so that the old one stops pinning database pages. Returns
     /// `false` and keeps the old view if the revision being read has been compacted.
     pub fn switch_view(&mut self, view: Arc<View>) -> bool {
-        let before = self.query.before;
-        let has_revision =
-            view.compact_revision < before.main && before <= Revision::new(view.revision + 1, 0);
+        let has_revision = view.can_serve(&self.query);
         if has_revision {
             self.view = view;
         }

@@ -7,7 +7,7 @@ use mainstay_types::{KeyRange, Revision};
 
 use crate::error::MvccError;
 use crate::index::{KeyIndex, WalkStep};
-use crate::range::{self, RangeReply, RangeSource};
+use crate::range::{self, RangeQuery, RangeReply, RangeSource};
 
 /// An immutable snapshot of the key space, with its history back to the compacted revision. Values
 /// are read from the disk. A read never waits long for a writer, because writers hold locks only
@@ -39,6 +39,12 @@ impl View {
     /// Whether the view contains no live keys.
     pub fn is_empty(&self) -> bool {
         self.index.is_empty()
+    }
+
+    /// Returns whether the view has reached the revision of `query`, and has not compacted it.
+    pub fn can_serve(&self, query: &RangeQuery) -> bool {
+        self.compact_revision < query.before.main
+            && query.before <= Revision::new(self.revision + 1, 0)
     }
 
     /// Executes a range request.

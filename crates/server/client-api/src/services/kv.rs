@@ -1,5 +1,6 @@
 //! The KV service.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,6 +15,7 @@ use mainstay_types::KeyRange;
 use mainstay_types::limits::{
     GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_KEYS_MAX, SMALL_MESSAGE_BYTES_MAX,
 };
+use parking_lot::Mutex;
 use pb::range_request::SortTarget;
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
@@ -25,6 +27,7 @@ use super::range::{
     decode_key, encode_range, encoded_range_len, has_default_order, has_revision_filter,
 };
 use super::response_build::{BuildError, ResponseBuild};
+use super::response_chunks::VIEW_REFRESH_INTERVAL;
 use crate::api::{IntoStatus, RequestMessages, ResponseSink, RpcCall};
 use crate::authz::{self, Authorized, Caller};
 use crate::local_member::{KeyReadError, LocalMember};
@@ -336,10 +339,24 @@ impl Services {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let prefix = out.clone();
+        let reads = Arc::new(Mutex::new(reads));
+        let shared_reads = Arc::clone(&reads);
         let attempt = move |_: &LocalMember, build: &mut ResponseBuild| {
+            // The shard must not wait for this lock while another thread encodes.
+            let reads = shared_reads.lock().clone();
             build.encode(&prefix, &response, &reads)
         };
-        let response = self.build_response(call, attempt).await.map_err(|status| {
+
+        let mut build = pin!(self.build_response(call, attempt));
+        let result = loop {
+            if let Ok(result) = tokio::time::timeout(VIEW_REFRESH_INTERVAL, &mut build).await {
+                break result;
+            }
+            if let Ok(view) = self.member().view() {
+                reads.lock().switch_view(view);
+            }
+        };
+        let response = result.map_err(|status| {
             Status::new(status.code, format!("{} (the request was executed)", status.message))
         })?;
         self.deliver(call, response, out);

@@ -34,8 +34,9 @@ use crate::local_member::LocalMember;
 const CHUNK_BYTES: usize = LARGE_RESPONSE_BYTES;
 /// Target size of a chunk while no memory is free.
 const SMALL_CHUNK_BYTES: usize = SMALL_RESERVATION_BYTES_MAX;
-/// How often a response moves to the newest view while it waits for its client.
-const VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a response moves to the newest view while it waits for its client or for memory. A view
+/// keeps its overlay in memory, so the waiting responses together hold the writes of this period.
+pub(super) const VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a response keeps reading from a stale view before it tries to buffer the remainder.
 const STALE_VIEW_GRACE_PERIOD: Duration = Duration::from_secs(STALL_SECONDS_MAX);
 /// How long a client that keeps reading may pin a stale view, as a multiple of `stall-seconds`.

@@ -1,6 +1,7 @@
 //! Tests that KV calls need memory only for what they return, and only while they return it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_limits::ClientLimits;
@@ -192,6 +193,35 @@ fn deferred_reads_see_their_place_in_the_txn_even_after_a_compaction() {
             ..old_kvs[0].clone()
         };
         assert!(kvs == [&old_kvs[..3], &old_kvs[..1], &new_kvs[..3], &old_kvs[2..], &new_kvs[..2]]);
+    });
+}
+
+#[test]
+fn write_releases_its_view_while_its_response_waits_for_memory() {
+    run(async {
+        let fixture = Fixture::start().await;
+        let txn = txn_of([
+            Op::RequestPut(put_request("lock", "")),
+            Op::RequestRange(pb::RangeRequest { limit: 3, ..range_all_request() }),
+        ]);
+
+        let other_responses = fixture.use_up_memory();
+        let write_while_response_waits = async {
+            wait_until(|| fixture.budget.waiter_count(MemoryAccount::Responses) > 0).await;
+            fixture.member.put("k01", "later").await;
+            let handle = &fixture.member.handle;
+            handle.commit_backend().await.unwrap();
+            // Each put publishes a view of the latest commit, so only the response can keep an
+            // older one open.
+            while handle.backend().open_reader_count() > 1 {
+                fixture.member.put("k02", "later").await;
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            drop(other_responses);
+        };
+        let (kvs, ()) = tokio::join!(fixture.txn(&txn), write_while_response_waits);
+
+        assert!(kvs[1] == fixture.kvs[..3]);
     });
 }
 

@@ -43,9 +43,8 @@ enum HeavyWorkload {
     OpenStreams,
     /// Interleaves puts that take half of the memory, and may therefore be refused or disconnected.
     ExcessiveWriters,
-    /// Requests so many previous values that the views of waiting responses can fill the memory.
-    /// It may then be disconnected (docs/design/memory.md).
-    ExcessivePreviousValues,
+    /// Requests so many previous values that their responses must wait for memory.
+    ManyPreviousValues,
     /// Sends more incomplete requests than fit into the memory, and must be disconnected.
     IncompleteRequests,
 }
@@ -74,7 +73,7 @@ impl HeavyWorkload {
     /// Returns whether the workload's own puts may fail.
     fn is_excessive(self) -> bool {
         use HeavyWorkload::*;
-        matches!(self, ExcessiveWriters | ExcessivePreviousValues | IncompleteRequests)
+        matches!(self, ExcessiveWriters | IncompleteRequests)
     }
 }
 
@@ -189,9 +188,9 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
             let request = put_request("big".into(), 1_000_000, false);
             return count_failures(&put_concurrently(&client, 125, request).await);
         }
-        HeavyWorkload::ExcessivePreviousValues => {
+        HeavyWorkload::ManyPreviousValues => {
             let request = put_request("big".into(), 500_000, true);
-            return count_failures(&put_concurrently(&client, 10, request).await);
+            return count_refusals(&put_concurrently(&client, 10, request).await);
         }
         HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
@@ -410,13 +409,10 @@ fn soak_light_client_meets_default_timeout_during_and_after_excessive_writers() 
 
 #[test]
 #[ignore = "soak: checks a latency"]
-fn soak_most_puts_with_previous_values_succeed_and_light_client_meets_default_timeout() {
-    const PUT_COUNT: usize = 600;
-
-    let mix = vec![(HeavyWorkload::ExcessivePreviousValues, PUT_COUNT / 10)];
+fn soak_puts_with_previous_values_succeed_and_light_client_meets_default_timeout() {
+    let mix = vec![(HeavyWorkload::ManyPreviousValues, 60)];
     for outcome in run_workload_mixes(1, &[mix]) {
         assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
-        assert!(outcome.failed_puts < PUT_COUNT / 2, "{outcome:?}");
     }
 }
 
