@@ -403,8 +403,14 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
 /// Only received bytes are charged to a client. A buffer of the announced length would often reuse
 /// pages that the process has touched, and hold them while the request waits for its turn.
 fn append_to_message(message: &mut Vec<u8>, data: &[u8], missing_len: usize) {
-    if data.len() > message.capacity() - message.len() {
-        message.reserve_exact((message.len() + 2 * data.len()).min(missing_len));
+    let received_len = message.len() + data.len();
+    if received_len > message.capacity() {
+        // Doubling from the first frame could end just short of the length, and copy it all again.
+        let mut capacity = message.len() + missing_len;
+        while capacity / 2 >= received_len {
+            capacity /= 2;
+        }
+        message.reserve_exact(capacity - message.len());
     }
     message.extend_from_slice(data);
 }
@@ -419,17 +425,19 @@ mod tests {
 
         for frame_bytes in [1, 1_000, 16 << 10, MESSAGE_BYTES] {
             let mut message = Vec::new();
-            let mut allocation_count = 0;
+            let mut copied_bytes = 0;
             for data in vec![7; MESSAGE_BYTES].chunks(frame_bytes) {
                 let old_capacity = message.capacity();
                 let missing_len = MESSAGE_BYTES - message.len();
                 append_to_message(&mut message, data, missing_len);
 
                 assert!(message.capacity() <= 2 * message.len());
-                allocation_count += usize::from(message.capacity() != old_capacity);
+                if message.capacity() != old_capacity {
+                    copied_bytes += old_capacity;
+                }
             }
             assert_eq!(message.capacity(), MESSAGE_BYTES);
-            assert!(allocation_count <= 20, "{allocation_count} for frames of {frame_bytes}");
+            assert!(copied_bytes < MESSAGE_BYTES, "{copied_bytes} for frames of {frame_bytes}");
         }
     }
 }
