@@ -221,6 +221,14 @@ impl MessageReservation {
         }
     }
 
+    /// Records that the received `bytes` have moved to a larger buffer. Interleaved messages all
+    /// grow at about the same time, which must not pass between two measurements.
+    fn record_copy(&self, bytes: usize) {
+        if let Some(admission) = self.admission.as_ref().filter(|_| bytes > 0) {
+            admission.client().budget().record_copy(bytes);
+        }
+    }
+
     /// Attributes the complete `message` to the client until it is dropped.
     pub fn finish(&mut self, mut message: Bytes) -> Bytes {
         let Some(admission) = &self.admission else { return message };
@@ -376,7 +384,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
                 return Poll::Ready(Ok(Some(std::mem::take(&mut self.partial_message).into())));
             } else if !self.chunk.is_empty() {
                 let data = self.chunk.split_to(missing_len.min(self.chunk.len()));
-                append_to_message(&mut self.partial_message, &data, missing_len);
+                let moved_bytes = append_to_message(&mut self.partial_message, &data, missing_len);
+                self.reservation.record_copy(moved_bytes);
                 continue;
             }
 
@@ -398,11 +407,13 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
 }
 
 /// Appends `data` to a message that lacks `missing_len` bytes. Its buffer stays within twice the
-/// received length, and ends at exactly the announced one.
+/// received length, and ends at exactly the announced one. Returns the bytes that were moved to a
+/// larger buffer.
 ///
 /// Only received bytes are charged to a client. A buffer of the announced length would often reuse
 /// pages that the process has touched, and hold them while the request waits for its turn.
-fn append_to_message(message: &mut Vec<u8>, data: &[u8], missing_len: usize) {
+fn append_to_message(message: &mut Vec<u8>, data: &[u8], missing_len: usize) -> usize {
+    let mut moved_bytes = 0;
     let received_len = message.len() + data.len();
     if received_len > message.capacity() {
         // Doubling from the first frame could end just short of the length, and copy it all again.
@@ -411,8 +422,10 @@ fn append_to_message(message: &mut Vec<u8>, data: &[u8], missing_len: usize) {
             capacity /= 2;
         }
         message.reserve_exact(capacity - message.len());
+        moved_bytes = message.len();
     }
     message.extend_from_slice(data);
+    moved_bytes
 }
 
 #[cfg(test)]
@@ -427,14 +440,9 @@ mod tests {
             let mut message = Vec::new();
             let mut copied_bytes = 0;
             for data in vec![7; MESSAGE_BYTES].chunks(frame_bytes) {
-                let old_capacity = message.capacity();
                 let missing_len = MESSAGE_BYTES - message.len();
-                append_to_message(&mut message, data, missing_len);
-
+                copied_bytes += append_to_message(&mut message, data, missing_len);
                 assert!(message.capacity() <= 2 * message.len());
-                if message.capacity() != old_capacity {
-                    copied_bytes += old_capacity;
-                }
             }
             assert_eq!(message.capacity(), MESSAGE_BYTES);
             assert!(copied_bytes < MESSAGE_BYTES, "{copied_bytes} for frames of {frame_bytes}");
