@@ -266,7 +266,7 @@ impl RestoreTarget for LocalTarget<'_> {
         let dirs = self.restore.recorded_dirs.iter();
         let mut copies = dirs.map(|dir| dir.old_data(&record.old_data_name));
         let copy = copies.find(|copy| copy.layout().member.exists())?;
-        Some(WayBack { source: quote(copy.path()), preparation: None })
+        Some(WayBack { source: quote(copy.path()), preparation: None, has_other_members: false })
     }
 }
 

@@ -65,6 +65,8 @@ pub struct WayBack {
     pub source: String,
     /// What to do before that command, as in `add 10.0.0.1 to cluster.yaml again`.
     pub preparation: Option<String>,
+    /// Whether that data has no member in common with the restored cluster.
+    pub has_other_members: bool,
 }
 
 /// Restores `source`, or aborts the unfinished restore if there is none.
@@ -230,10 +232,11 @@ impl<T: RestoreTarget> RestoreRun<'_, T> {
     }
 
     fn describe_way_back(&self) -> Option<String> {
-        let WayBack { source, preparation } = self.target.find_way_back(self.record.as_ref()?)?;
+        let WayBack { source, preparation, has_other_members } =
+            self.target.find_way_back(self.record.as_ref()?)?;
         let mut command = self.target.format_command(&source);
         // The two clusters differ in either direction.
-        if self.consent.accept.contains(&Risk::OtherCluster) {
+        if has_other_members || self.consent.accept.contains(&Risk::OtherCluster) {
             command.push_str(" --accept other-cluster");
         }
         let preparation = preparation.map_or_else(String::new, |text| format!("{text}, and "));

@@ -212,7 +212,8 @@ impl RestoreTarget for ClusterTarget<'_> {
         let is_majority_listed = 2 * dropped.len() < holders.len();
         let preparation = (!is_majority_listed)
             .then(|| format!("add {} to {CLUSTER_FILE} again", dropped.join(", ")));
-        Some(WayBack { source: record.old_data_name.clone(), preparation })
+        let has_other_members = dropped.len() == holders.len();
+        Some(WayBack { source: record.old_data_name.clone(), preparation, has_other_members })
     }
 }
 
