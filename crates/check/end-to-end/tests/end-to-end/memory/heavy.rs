@@ -43,8 +43,9 @@ enum HeavyWorkload {
     OpenStreams,
     /// Interleaves puts that take half of the memory, and may therefore be refused or disconnected.
     ExcessiveWriters,
-    /// Requests so many previous values that their responses must wait for memory.
-    ManyPreviousValues,
+    /// Interleaves more puts with previous values than fit into the memory. It may then be
+    /// disconnected (docs/design/memory.md).
+    ExcessivePreviousValues,
     /// Sends more incomplete requests than fit into the memory, and must be disconnected.
     IncompleteRequests,
 }
@@ -73,7 +74,7 @@ impl HeavyWorkload {
     /// Returns whether the workload's own puts may fail.
     fn is_excessive(self) -> bool {
         use HeavyWorkload::*;
-        matches!(self, ExcessiveWriters | IncompleteRequests)
+        matches!(self, ExcessiveWriters | ExcessivePreviousValues | IncompleteRequests)
     }
 }
 
@@ -188,9 +189,9 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) -> usize {
             let request = put_request("big".into(), 1_000_000, false);
             return count_failures(&put_concurrently(&client, 125, request).await);
         }
-        HeavyWorkload::ManyPreviousValues => {
+        HeavyWorkload::ExcessivePreviousValues => {
             let request = put_request("big".into(), 500_000, true);
-            return count_refusals(&put_concurrently(&client, 10, request).await);
+            return count_failures(&put_concurrently(&client, 10, request).await);
         }
         HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
@@ -409,17 +410,20 @@ fn soak_light_client_meets_default_timeout_during_and_after_excessive_writers() 
 
 #[test]
 #[ignore = "soak: checks a latency"]
-fn soak_puts_with_previous_values_succeed_and_light_client_meets_default_timeout() {
-    let mix = vec![(HeavyWorkload::ManyPreviousValues, 60)];
+fn soak_most_puts_with_previous_values_succeed_and_light_client_meets_default_timeout() {
+    const PUT_COUNT: usize = 600;
+
+    let mix = vec![(HeavyWorkload::ExcessivePreviousValues, PUT_COUNT / 10)];
     for outcome in run_workload_mixes(1, &[mix]) {
         assert!(outcome.light_client_latency < LIGHT_CLIENT_LATENCY_MAX, "{outcome:?}");
+        assert!(outcome.failed_puts < PUT_COUNT / 2, "{outcome:?}");
     }
 }
 
 /// The light client is on the leader or on a follower, whose other clients queue hundreds of megabytes.
 #[test]
 #[ignore = "soak: sends 1 GB"]
-fn soak_light_client_does_not_wait_for_backlog_of_others() {
+fn soak_light_client_meets_default_timeout_despite_backlog_of_others() {
     use HeavyWorkload::*;
     let mix = vec![(UnreadLists, 3), (Writers, 96), (Lists, 24), (JsonWriters, 60)];
     for outcome in run_workload_mixes(3, &[mix]) {
