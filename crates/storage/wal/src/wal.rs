@@ -42,6 +42,21 @@ impl Default for WalOptions {
     }
 }
 
+impl WalOptions {
+    /// Returns the size of a segment's two *margins*: its start, and some space beyond its end.
+    ///
+    /// Starting a segment takes several operations of the disk. With zeros in both margins, the
+    /// syncs just before and after it do not also wait for the journal.
+    fn margin_bytes(&self) -> u64 {
+        (self.segment_bytes / 64).next_power_of_two()
+    }
+
+    /// Returns the size with which a segment is created.
+    fn preallocated_bytes(&self) -> u64 {
+        self.segment_bytes + self.margin_bytes()
+    }
+}
+
 /// A write-ahead log opened for writing, owned by the log thread.
 ///
 /// After a failed write or sync, the log accepts no further records, because the content of the
@@ -434,8 +449,8 @@ impl Wal {
         Ok(removed_count)
     }
 
-    /// Creates the next segment in advance, if there is none yet. Call this while idle, so that
-    /// the save that fills the current segment does not have to wait for the new file.
+    /// Creates the next segment in advance, if there is none yet. Call this between saves, so
+    /// that the save that fills the current segment does not have to wait for the new file.
     ///
     /// # Errors
     /// Fails on an I/O error, including a full disk. The log remains usable.
@@ -456,12 +471,17 @@ impl Wal {
         // At real-time priority, a test program damaged 130 of 300 block groups by syncing
         // directly, 18 by writing first, and 2 by syncing another file.
         let result = lock_file(&*file, &path).and_then(|()| {
-            file.allocate(self.options.segment_bytes).context("reserve space for", &path)
+            file.allocate(self.options.preallocated_bytes()).context("reserve space for", &path)
         });
         if let Err(error) = result {
             // Best effort: the next attempt replaces a leftover file.
             let _ = self.disk.remove_file(&path);
             return Err(error);
+        }
+
+        // The kernel writes these zeros in the background, long before the segment is needed.
+        if self.options.sync {
+            file.initialize_blocks(0, self.options.margin_bytes());
         }
 
         self.temp_file_count += 1;
@@ -628,7 +648,7 @@ impl Wal {
         let records = &self.encoder.buffer[..write_len];
         file.write_at(self.offset, records).context("write", path)?;
 
-        let segment_bytes = self.options.segment_bytes.min(self.allocated_bytes);
+        let segment_bytes = self.options.preallocated_bytes().min(self.allocated_bytes);
         if self.options.sync
             && !self.is_grow_only
             && let Some(step) = self.zero_fill.next_step(self.offset..end, segment_bytes)
@@ -677,8 +697,8 @@ impl Wal {
         self.disk.sync_dir(&self.dir).context("sync", &self.dir)?;
 
         self.offset = self.encoder.buffer.len() as u64;
-        self.allocated_bytes = self.options.segment_bytes.max(self.offset);
-        self.zero_fill.begin_segment();
+        self.allocated_bytes = self.options.preallocated_bytes().max(self.offset);
+        self.zero_fill.begin_segment(self.options.margin_bytes());
         self.encoder.buffer.clear();
         self.segments.push_back(Segment { name, path, file });
         self.has_failed = false;

@@ -56,8 +56,10 @@ impl ZeroFill {
         self.filled_end
     }
 
-    pub(crate) fn begin_segment(&mut self) {
-        self.filled_end = 0;
+    /// Continues in a new segment, which starts with `filled_bytes` of zeros.
+    pub(crate) fn begin_segment(&mut self, filled_bytes: u64) {
+        self.filled_end = filled_bytes;
+        self.syncs_since_step = 0;
     }
 
     /// Records how long the last write and its sync took.

@@ -12,6 +12,7 @@ use mainstay_end_to_end::load::{Load, LoadOptions};
 use mainstay_end_to_end::{
     EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, create_data_dir_on_volume,
 };
+use mainstay_env_os::OsDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_volume::{FileSystem, Volume};
 use tokio::runtime::Runtime;
@@ -132,6 +133,45 @@ fn sync_of_log_on_slow_disk_takes_one_operation() {
         counts.sort_unstable();
         assert_eq!(counts[counts.len() / 2], 1, "{file_system:?}: {counts:?}");
     }
+}
+
+/// Starting a segment already delays writes, so the next sync must not also wait for the journal.
+#[test]
+#[ignore = "needs root and mkfs.ext4"]
+fn first_sync_in_new_segment_takes_one_operation() {
+    let volume = Volume::require(FileSystem::Ext4, 1 << 30);
+    let directory = TestDirectory::new("new-segment");
+    let wal_dir = volume.path().join("wal");
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag(&format!("--wal-dir={}", wal_dir.display()))
+        .run();
+
+    let runtime = current_thread_runtime();
+    let client = runtime
+        .block_on(Client::connect(&member.endpoint(), &long_timeouts::options()))
+        .expect("the member accepts connections");
+    let put = |value_len| {
+        let request = pb::PutRequest { value: vec![1; value_len].into(), ..put_request(0) };
+        runtime.block_on(client.kv().put(request)).expect("the put succeeds");
+    };
+    let count_segments =
+        || mainstay_wal::list_segments(&OsDisk, &wal_dir).expect("list the segments").len();
+
+    // A periodic commit of the journal can coincide with a put, but not with three in a row.
+    let mut counts = Vec::new();
+    while counts.len() < 3 && !counts.contains(&1) {
+        let segment_count = count_segments();
+        while count_segments() == segment_count {
+            put(1_000_000);
+        }
+        // This put waits until the segment after the new one has been prepared.
+        put(1);
+
+        let old_count = volume.operation_count();
+        put(20_000);
+        counts.push(volume.operation_count() - old_count);
+    }
+    assert!(counts.contains(&1), "{counts:?}");
 }
 
 /// A leader whose disk hangs loses its leadership to a member with a working disk.

@@ -202,15 +202,16 @@ impl LogWriteLoop {
         }
         self.write_batch()?;
 
-        match self.postponed_command {
-            Some(LogCommand::Stop) => self.writer.sync_at_shutdown().map(|()| NextTurn::Never),
-            None if self.commands.is_empty() => {
-                // The next segment is prepared while the thread is idle.
-                self.writer.prepare_next_segment();
-                Ok(NextTurn::OnInput(self.writer.segment_preallocation_time()))
-            }
-            _ => Ok(NextTurn::Now),
+        if matches!(self.postponed_command, Some(LogCommand::Stop)) {
+            return self.writer.sync_at_shutdown().map(|()| NextTurn::Never);
         }
+
+        // This does not wait for an idle moment, because a slow disk never has one.
+        self.writer.prepare_next_segment();
+        if self.postponed_command.is_some() || !self.commands.is_empty() {
+            return Ok(NextTurn::Now);
+        }
+        Ok(NextTurn::OnInput(self.writer.segment_preallocation_time()))
     }
 
     /// Merges queued commands into one batch. A leader's snapshot must come first in its batch, and

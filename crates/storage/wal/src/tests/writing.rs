@@ -28,7 +28,7 @@ fn new_log_uses_upstream_encoding() {
     let path = last_segment_path(&disk);
     assert_eq!(path, "/data/member/wal/0000000000000000-0000000000000000.wal");
     let bytes = disk.contents(&path).unwrap();
-    assert_eq!(bytes.len(), 64_000_000);
+    assert_eq!(bytes.len(), 64_000_000 + (1 << 20));
 
     // The checksum record for CRC 0: a length field, four bytes of record and four of padding.
     assert_eq!(bytes[..16], [4, 0, 0, 0, 0, 0, 0, 0x84, 8, 4, 16, 0, 0, 0, 0, 0]);
