@@ -31,7 +31,7 @@ use bytes::Bytes;
 use mainstay_sync::WaiterCounts;
 use mainstay_types::format_bytes;
 use mainstay_types::limits::{
-    CLIENT_PROGRESS_BYTES_MIN, SHRUNK_LIMIT_BYTES_MIN, SMALL_RESERVATION_BYTES_MAX,
+    CALL_BYTES, CLIENT_PROGRESS_BYTES_MIN, SHRUNK_LIMIT_BYTES_MIN, SMALL_RESERVATION_BYTES_MAX,
 };
 use parking_lot::Mutex;
 
@@ -46,8 +46,12 @@ pub const STALL_TICKS: u32 = 10;
 /// How much longer a client may take to read than to send. Socket buffers and flow control windows
 /// open in large steps, so a reader's progress is only visible occasionally.
 const READ_TIMEOUT_FACTOR: u32 = 6;
-/// A client that needs no more than this for its requests, responses or calls is light.
+/// A client that needs no more than this for its requests or its responses is light.
 pub const LIGHT_CLIENT_BYTES_MAX: usize = 256 << 10;
+/// The most open calls of a light client. They fill half of the light clients' part of the proposal
+/// window. kube-apiserver renews the leases of all its nodes on one connection, and those calls pile
+/// up when a flood makes each of them take seconds.
+const LIGHT_CLIENT_CALLS_MAX: usize = 256;
 /// The memory that all clients without credentials may hold together.
 const UNTRUSTED_BYTES_MAX: usize = 32 << 20;
 /// The interval of [`MemoryBudget::tick`] while memory is short.
@@ -384,15 +388,18 @@ impl MemoryBudget {
         });
 
         let mut held_bytes: usize = connections.iter().map(ClientBudget::total_bytes).sum();
+        let mut incoming_bytes = self.used_bytes(MemoryAccount::Incoming);
         for connection in connections {
             // If the member's own data fills the memory, closing its last clients would not help,
             // unless their incomplete requests keep all others waiting.
-            let is_futile =
-                held_bytes <= 3 * self.guaranteed_bytes() && !self.is_filled_by_requests();
+            let blocks_requests = self.is_full() && incoming_bytes > self.guaranteed_bytes();
+            let is_futile = held_bytes <= 3 * self.guaranteed_bytes() && !blocks_requests;
             if excess_bytes == 0 || is_futile {
                 break;
             }
 
+            let own_incoming_bytes = connection.reserved_bytes(MemoryAccount::Incoming);
+            incoming_bytes = incoming_bytes.saturating_sub(own_incoming_bytes);
             held_bytes = held_bytes.saturating_sub(connection.total_bytes());
             excess_bytes = excess_bytes.saturating_sub(connection.total_bytes());
             if !connection.is_closed() {
@@ -513,7 +520,11 @@ impl ClientBudget {
 
     /// Returns whether the client would be light in `account` with another `bytes`.
     pub fn is_light(&self, account: MemoryAccount, bytes: usize) -> bool {
-        self.reserved_bytes(account).saturating_add(bytes) <= LIGHT_CLIENT_BYTES_MAX
+        let max_bytes = match account {
+            MemoryAccount::Calls => LIGHT_CLIENT_CALLS_MAX * CALL_BYTES,
+            _ => LIGHT_CLIENT_BYTES_MAX,
+        };
+        self.reserved_bytes(account).saturating_add(bytes) <= max_bytes
     }
 
     /// Returns whether the client has so few and such small requests that they cannot be a backlog.

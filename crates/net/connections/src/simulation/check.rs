@@ -29,7 +29,11 @@ pub(super) fn find_violations(scenario: &Scenario, history: &History) -> Vec<Str
         format!("refusal: the demand fits, but there were {refusals:?} and {closings} closings"),
     );
 
-    check(!history.refusals.contains_key(&0), "light client: it was refused".to_owned());
+    // Calls cannot wait, so all but the first four are refused when memory is full.
+    let may_be_refused = |percent: usize| scenario.light_client.call_count > 4 && percent >= 90;
+    let mut refusal_percents = history.light_refusal_percents.iter();
+    let wrong_percent = refusal_percents.find(|percent| !may_be_refused(**percent));
+    check(wrong_percent.is_none(), format!("light client: it was refused at {wrong_percent:?}%"));
     let latency = history.light_latency_max;
     let bound = light_latency_bound(scenario);
     check(latency <= bound, format!("light client: it waited {latency:?}, not {bound:?}"));

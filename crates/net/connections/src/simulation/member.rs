@@ -1,7 +1,7 @@
 //! The simulated member, which uses the budget as the KV service does, and records what happens.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
@@ -45,6 +45,8 @@ pub(super) struct History {
     pub(super) served_call_count: usize,
     /// The number of refused calls, by client. The light client has number 0.
     pub(super) refusals: BTreeMap<usize, usize>,
+    /// The measured use of memory at each refusal of the light client, in percent.
+    pub(super) light_refusal_percents: BTreeSet<usize>,
     pub(super) closings: Vec<Closing>,
     /// The longest call of the light client, without the time for which the disk was hanging.
     pub(super) light_latency_max: Duration,
@@ -172,8 +174,7 @@ impl Member {
     }
 
     fn describe_budget(&self) -> String {
-        let mut text =
-            format!("{}% used", self.budget.measured_bytes() * 100 / self.budget.limit());
+        let mut text = format!("{}% used", self.measured_percent());
         for account in MemoryAccount::ALL {
             let kib = self.budget.used_bytes(account) >> 10;
             let waiter_count = self.budget.waiter_count(account);
@@ -286,7 +287,13 @@ impl Member {
         }
         if number > 0 {
             self.last_progress.set(Instant::now());
+        } else if !is_served {
+            history.light_refusal_percents.insert(self.measured_percent());
         }
+    }
+
+    fn measured_percent(&self) -> usize {
+        self.budget.measured_bytes() * 100 / self.budget.limit()
     }
 
     async fn serve_call(&self, connection: &Connection, body: RequestBody) -> Result<(), Status> {

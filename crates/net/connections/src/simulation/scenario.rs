@@ -89,12 +89,13 @@ impl Scenario {
         };
         let groups = (0..group_count).map(generate_group).collect();
 
-        let (request_bytes, response_bytes) =
-            pick(rng, &[(600, 600), (10_000, 10_000), (100, 30_000)]);
+        // The first is an API server that renews the leases of its nodes.
+        let (request_bytes, response_bytes, call_count_max) =
+            pick(rng, &[(600, 600, 100), (10_000, 10_000, 4), (100, 30_000, 4)]);
         let light_client = Client {
             start: Duration::ZERO,
             call: Call { request_bytes, response_bytes, kind: CallKind::Write },
-            call_count: pick(rng, &[1, 4]),
+            call_count: pick(rng, &[1, call_count_max]),
             interleaves: true,
             bytes_per_second: 100 * MIB,
             freeze: None,

@@ -169,6 +169,29 @@ fn critical_memory_closes_only_largest_connection() {
 }
 
 #[test]
+fn idle_client_stays_connected_when_one_sender_blocks_requests() {
+    let (_meter, clients) = metered_clients(245);
+    let [sender, idle] = &clients;
+    let _requests = sender.force_reserve(Incoming, 5 * MIB);
+    let _connection = idle.force_reserve(Connections, 1_000);
+
+    // The sender's memory is not released yet in the second tick.
+    for _ in 0..2 {
+        sender.budget().tick();
+        assert_eq!(clients.each_ref().map(ClientBudget::is_closed), [true, false]);
+    }
+}
+
+#[test]
+fn writer_with_thousands_of_small_calls_is_not_light() {
+    let (_meter, [lease_client, flooding_client]) = metered_clients(50);
+    let _renewals = lease_client.force_reserve(Calls, 200 * CALL_BYTES);
+    let _puts = flooding_client.force_reserve(Calls, 2_000 * CALL_BYTES);
+    assert!(lease_client.is_light_writer());
+    assert!(!flooding_client.is_light_writer());
+}
+
+#[test]
 fn freed_memory_is_purged_between_ticks_only_if_it_would_count_as_pressure() {
     let (meter, [client]) = metered_clients(200);
     meter.freed_mib.store(40, SeqCst);
