@@ -2,6 +2,7 @@
 //!
 //! The unit is not edited. `docs/migration/systemd.md` describes the procedure.
 
+mod saved_invocation;
 mod unit;
 
 use std::path::PathBuf;
@@ -11,7 +12,10 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use mainstay_cli::args::parse_duration_flag;
 use mainstay_restore::terminal::{print_line, quote};
-use mainstay_restore::{BackupSource, ConsentArgs, LocalDeployment, LocalRestore, MemberSettings};
+use mainstay_restore::{
+    BackupSource, ConsentArgs, LocalDeployment, LocalRestore, MemberInvocation, MemberSettings,
+    RestoreIntent, RestoreRecord,
+};
 
 use crate::etcdctl_env;
 pub(crate) use unit::{SystemdUnit, run_systemctl};
@@ -43,6 +47,12 @@ pub struct SystemdRestoreArgs {
 pub(crate) fn run(args: &SystemdRestoreArgs) -> Result<()> {
     let settings = load_settings(&args.unit).context("nothing was changed")?;
     let data_dir = settings.data_dir.clone();
+    let has_script = settings.invocation.binary.is_none();
+    let mut deployment = UnitDeployment {
+        unit: &args.unit,
+        script_invocation: has_script.then(|| settings.invocation.clone()),
+        timeout: args.timeout,
+    };
     let restore = LocalRestore {
         source: args.backup.as_ref().map(|path| BackupSource::from_path(path, &data_dir)),
         settings,
@@ -55,7 +65,7 @@ pub(crate) fn run(args: &SystemdRestoreArgs) -> Result<()> {
         consent: &args.consent,
         timeout: args.timeout,
     };
-    restore.run(&mut UnitDeployment { unit: &args.unit, timeout: args.timeout })
+    restore.run(&mut deployment)
 }
 
 fn load_settings(unit: &str) -> Result<MemberSettings> {
@@ -68,7 +78,7 @@ fn load_settings(unit: &str) -> Result<MemberSettings> {
         "this host runs {SUPERVISED_UNIT}; use `mainstay-operator cluster restore`"
     );
 
-    let invocation = SystemdUnit::query(unit)?.read_invocation();
+    let invocation = SystemdUnit::query(unit)?.read_invocation(|| saved_invocation::load(unit));
     invocation
         .and_then(MemberSettings::load)
         .with_context(|| format!("cannot determine the settings of {unit}"))
@@ -76,6 +86,8 @@ fn load_settings(unit: &str) -> Result<MemberSettings> {
 
 struct UnitDeployment<'a> {
     unit: &'a str,
+    /// How etcd runs, if the unit starts it through a script.
+    script_invocation: Option<MemberInvocation>,
     timeout: Duration,
 }
 
@@ -85,6 +97,11 @@ impl LocalDeployment for UnitDeployment<'_> {
             DEFAULT_UNIT => "mainstay-operator systemd-restore".to_owned(),
             unit => format!("mainstay-operator systemd-restore --unit {}", quote(unit)),
         }
+    }
+
+    fn save_settings(&mut self, _record: &RestoreRecord) -> Result<()> {
+        let Some(invocation) = &self.script_invocation else { return Ok(()) };
+        saved_invocation::save(self.unit, invocation)
     }
 
     fn stop(&mut self) -> Result<()> {
@@ -103,5 +120,12 @@ impl LocalDeployment for UnitDeployment<'_> {
         run_systemctl(&args, self.timeout)
             .map(drop)
             .with_context(|| format!("cannot start {unit}; see `journalctl -u {unit}`"))
+    }
+
+    fn finish(&mut self, _intent: RestoreIntent) -> Result<()> {
+        if self.script_invocation.is_some() {
+            saved_invocation::delete(self.unit)?;
+        }
+        Ok(())
     }
 }

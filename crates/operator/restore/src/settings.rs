@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_config::{Config, ConfigOutcome, ConfigSources, PEER_URL_DEFAULT};
 use mainstay_startup_files::{StartupCheckError, check_files};
+use serde::{Deserialize, Serialize};
 
 use crate::MemberDir;
 
 /// How a member is started.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct MemberInvocation {
     /// The `etcd` binary, or `None` if it is in a container's image.
     pub binary: Option<PathBuf>,

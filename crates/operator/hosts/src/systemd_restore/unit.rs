@@ -55,8 +55,12 @@ impl SystemdUnit {
         self.value("MainPID").parse().unwrap_or(0)
     }
 
-    /// Returns how the unit starts etcd.
-    pub(super) fn read_invocation(&self) -> Result<MemberInvocation> {
+    /// Returns how the unit starts etcd. If it does so through a script and is not running, that is
+    /// known only from `read_saved`.
+    pub(super) fn read_invocation(
+        &self,
+        read_saved: impl FnOnce() -> Option<MemberInvocation>,
+    ) -> Result<MemberInvocation> {
         let load_state = self.value("LoadState");
         ensure!(self.is_loaded(), "the unit is {load_state}; select another with --unit");
         ensure!(
@@ -73,7 +77,7 @@ impl SystemdUnit {
         let argv = fields.find_map(|field| field.strip_prefix("argv[]=")).unwrap_or_default();
         let argv: Vec<&str> = argv.split(' ').collect();
         if !is_etcd(argv[0]) {
-            return self.read_main_process().context(
+            return self.read_main_process().or_else(read_saved).context(
                 "the unit does not start etcd directly, and its main process is not a running \
                  etcd; restore manually",
             );
