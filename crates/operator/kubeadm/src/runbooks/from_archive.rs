@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use clap::Parser as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
@@ -58,8 +58,6 @@ pub(super) struct OtherHosts {
     addresses: HostAddresses,
     /// The current cluster state, or `None` if it could not be read.
     observation: Option<ClusterObservation>,
-    /// Whether the hosts have been asked to stop.
-    may_have_stopped: bool,
 }
 
 impl OtherHosts {
@@ -78,21 +76,17 @@ impl OtherHosts {
         Ok(other_hosts)
     }
 
-    pub(super) fn stop(&mut self, host: &RunbookHost, timeout: Duration) -> anyhow::Result<()> {
-        self.may_have_stopped = !self.addresses.is_empty();
+    pub(super) fn stop(&self, host: &RunbookHost, timeout: Duration) -> anyhow::Result<()> {
+        // They stop before the restore has a record, so this must not wait for an error.
+        if !self.addresses.is_empty() {
+            print_line(format_args!(
+                "If you abandon the restore, run this on each host that its operator has stopped:\n  \
+                 mv {KUBERNETES_DIR}/{}/*.yaml {MANIFESTS_DIR}",
+                files::STOPPED_FOR_RESTORE_DIR
+            ));
+        }
         let observation = self.observation.as_ref();
         stop_other_hosts(host, &self.cluster_client, observation, &self.addresses, timeout)
-    }
-
-    pub(super) fn add_restart_hint(&self, error: anyhow::Error) -> anyhow::Error {
-        if !self.may_have_stopped {
-            return error;
-        }
-        anyhow!(
-            "{error:#}\nto restart a host that its operator has stopped, run on that host: mv \
-             {KUBERNETES_DIR}/{}/*.yaml {MANIFESTS_DIR}",
-            files::STOPPED_FOR_RESTORE_DIR
-        )
     }
 }
 
@@ -198,7 +192,7 @@ fn find_other_hosts(
          with --lost. Then run this command again",
         unreachable_hosts.join(" and ")
     );
-    Ok(OtherHosts { cluster_client, addresses: other_hosts, observation, may_have_stopped: false })
+    Ok(OtherHosts { cluster_client, addresses: other_hosts, observation })
 }
 
 /// Returns the command that exports from the archive at `url`, with the operator's keys.

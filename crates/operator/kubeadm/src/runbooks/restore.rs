@@ -60,11 +60,7 @@ pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs) -> Result<()> {
     };
     let RestorePlan { restore, mut pods } =
         plan.map_err(|error| anyhow!("{error:#}\nnothing was changed"))?;
-    let result = restore.run(&mut pods);
-    result.map_err(|error| match &pods.other_hosts {
-        Some(other_hosts) => other_hosts.add_restart_hint(error),
-        None => error,
-    })
+    restore.run(&mut pods)
 }
 
 /// Sets a stopped member's data aside.
@@ -133,7 +129,7 @@ impl LocalDeployment for StaticPods<'_> {
     }
 
     fn stop_other_members(&mut self) -> Result<()> {
-        let Some(other_hosts) = &mut self.other_hosts else { return Ok(()) };
+        let Some(other_hosts) = &self.other_hosts else { return Ok(()) };
         self.host.defer_signals(|| other_hosts.stop(self.host, self.args.timeout()))
     }
 
