@@ -119,7 +119,7 @@ const FAULTS_ROWS: &[Row] = &[
 
 const MAINTENANCE_CHART: Chart = Chart {
     file_name: "maintenance.svg",
-    title: "Maintenance of 300,000 keys of 1 KB on a cloud disk",
+    title: "Maintenance of 300,000 keys of 1 KB on an imitated cloud disk",
     panels: &[
         Panel {
             heading: "Duration",
@@ -147,7 +147,7 @@ const MAINTENANCE_ROWS: &[Row] = &[
 pub(super) const HEADLINES: &[Cell] = &[
     ("CPU time per put, one member with 64 clients", "one-member", "put c64", Measure::Cpu),
     (
-        "CPU time per request of a Kubernetes workload, three members",
+        "CPU time per request of Kubernetes, three members on a fast disk at 1,000 per second",
         "three-members",
         "kube open 1000/s",
         Measure::Cpu,
