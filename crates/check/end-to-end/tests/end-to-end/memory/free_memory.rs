@@ -1,14 +1,16 @@
-//! Checks that the memory budget refuses nothing while memory is free.
+//! Checks that the memory budget refuses nothing, and delays no light client, while memory is free.
 
 use std::fs;
 
 use mainstay_client::Client;
 use mainstay_end_to_end::{
-    EtcdKind, LaunchSpec, TestDirectory, create_data_dir_on_volume, unshare_command,
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, create_data_dir_on_volume,
+    unshare_command,
 };
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::ca::replace_file;
 use mainstay_testing::{EtcdProcess, TIMEOUT, http, until};
+use mainstay_types::limits::PROPOSAL_WINDOW_BYTES;
 use tokio::task::JoinSet;
 
 use super::support::{
@@ -74,16 +76,51 @@ async fn puts_during_disk_stall_wait_and_succeed() {
     until("the member has read every put", || {
         let result = puts.try_join_next();
         assert!(result.is_none(), "a put finished during the stall: {result:?}");
-        member.http_get("/metrics").expect("the member serves metrics").lines().any(|line| {
-            line.starts_with("grpc_server_msg_received_total{grpc_method=\"Put\"")
-                && line.ends_with(&format!(" {PUT_COUNT}"))
-        })
+        has_received_puts(&member, PUT_COUNT)
     });
 
     drop(hang);
     for result in puts.join_all().await {
         result.expect("the put succeeds");
     }
+}
+
+/// Revisions show the order of the writes, whatever the speed of the machine.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn light_client_overtakes_puts_that_wait_for_proposal_window() {
+    const VALUE_BYTES: usize = 1_000_000;
+    const PUTS_PER_WINDOW: usize = PROPOSAL_WINDOW_BYTES as usize / VALUE_BYTES;
+    const PUT_COUNT: usize = 3 * PUTS_PER_WINDOW;
+    let directory = TestDirectory::new("light-client");
+    let spec = member_spec(&directory);
+    let volume = create_data_dir_on_volume(&spec.data_dir);
+    let member = spec.run();
+    let heavy_client = connect(&member.endpoint()).await;
+    let light_client = connect(&member.endpoint()).await;
+    let hang = volume.hang_until_dropped();
+
+    let mut large_puts = JoinSet::new();
+    for _ in 0..PUT_COUNT {
+        let mut kv = heavy_client.kv();
+        large_puts.spawn(async move { kv.put(put_request("k".into(), VALUE_BYTES, false)).await });
+    }
+    until("the member has read the large puts", || has_received_puts(&member, PUT_COUNT));
+    let mut kv = light_client.kv();
+    let small_put = tokio::spawn(async move { kv.put(put_request("k".into(), 600, false)).await });
+    until("the member has read the small put", || has_received_puts(&member, PUT_COUNT + 1));
+
+    drop(hang);
+    let response = small_put.await.unwrap().expect("the small put succeeds").into_inner();
+    let revision = response.header.expect("a header").revision;
+    assert!(revision < 2 * PUTS_PER_WINDOW as i64, "the small put has revision {revision}");
+}
+
+fn has_received_puts(member: &StandaloneMember, count: usize) -> bool {
+    member.http_get("/metrics").expect("the member serves metrics").lines().any(|line| {
+        line.starts_with("grpc_server_msg_received_total{grpc_method=\"Put\"")
+            && line.ends_with(&format!(" {count}"))
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
