@@ -469,7 +469,10 @@ impl<'a> Supervisor<'a> {
                 // If the disk is full, each retry would otherwise add and remove another learner.
                 let cluster = ClusterId(*cluster_id);
                 let placeholder = WalMetadata { member: MemberId::NONE, cluster };
-                volume::stage_empty_member(self.data_dir, placeholder).context("cannot join")?;
+                let joining_dir = self.data_dir.for_joining();
+                let result = volume::stage_empty_member(&joining_dir, placeholder);
+                joining_dir.delete_staging_dir()?;
+                result.context("cannot join")?;
 
                 if let Some(old_member_id) = old_member_id {
                     etcd.remove_member(endpoint, old_member_id)
@@ -486,8 +489,8 @@ impl<'a> Supervisor<'a> {
                     etcd.add_learner(endpoint, &peer_url).await.context("cannot join yet")?;
                 let learner = members.iter().find(|member| member.peer_ur_ls.contains(&peer_url));
                 let id = MemberId(learner.context("the response lacks the new member")?.id);
-                volume::stage_empty_member(self.data_dir, WalMetadata { member: id, cluster })?;
-                volume::install_staged(self.data_dir)?;
+                volume::stage_empty_member(&joining_dir, WalMetadata { member: id, cluster })?;
+                volume::install_staged(&joining_dir)?;
                 info!("joining as learner {id}");
             }
             SupervisorStep::Promote(id) => {

@@ -5,10 +5,11 @@
 //! | `member` | The member's WAL and database |
 //! | `replaced-TIME` | The data directory of a former member, which only an administrator deletes |
 //! | `.mainstay-staging` | A data directory that is being prepared, and has never served a client |
+//! | `.mainstay-joining` | The same, for a supervisor that joins its cluster |
 //! | `.mainstay-upload.db` | The copy of a backup that is being restored |
 //! | `.mainstay-trash` | What is being deleted |
 //!
-//! The last three are deleted without a question, so they have names that no person would choose.
+//! The last four are deleted without a question, so they have names that no person would choose.
 //!
 //! The directory belongs to the member's user, who must not be able to direct root elsewhere. So
 //! every change goes through an [`OpenDirectory`].
@@ -32,6 +33,7 @@ use crate::{RestoreProgress, RestoreRecord, crash};
 const MEMBER: &str = DataDir::MEMBER;
 const OLD_DATA_PREFIX: &str = "replaced-";
 const STAGING: &str = ".mainstay-staging";
+const JOINING: &str = ".mainstay-joining";
 const UPLOAD: &str = ".mainstay-upload.db";
 const TRASH: &str = ".mainstay-trash";
 /// The data directory inside the staging directory.
@@ -54,12 +56,21 @@ pub fn is_old_data_name(name: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberDir {
     path: PathBuf,
+    /// The entry in which a member is staged.
+    staging_name: &'static str,
 }
 
 impl MemberDir {
     /// Refers to the directory at `path`, which need not exist.
     pub fn new(path: &Path) -> MemberDir {
-        MemberDir { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) }
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        MemberDir { path, staging_name: STAGING }
+    }
+
+    /// Refers to the same directory, but stages members apart from those of the commands. A
+    /// supervisor keeps trying to join while a restore prepares its backup on that host.
+    pub fn for_joining(&self) -> MemberDir {
+        MemberDir { path: self.path.clone(), staging_name: JOINING }
     }
 
     /// Returns the absolute path.
@@ -166,7 +177,7 @@ impl MemberDir {
 
     /// Returns the member that is staged, for reading.
     pub fn staged(&self) -> MemberDir {
-        MemberDir { path: self.path.join(STAGING).join(STAGED_DATA) }
+        MemberDir::new(&self.path.join(self.staging_name).join(STAGED_DATA))
     }
 
     /// Returns where the copy of a backup is kept until it has been restored.
@@ -189,14 +200,22 @@ impl MemberDir {
 
     /// Creates an empty directory in which to prepare a member, deleting any earlier one.
     pub fn create_staging_dir(&self) -> Result<StagingDir> {
+        self.delete_staging_dir()?;
         let dir = self.open()?;
         let create = || {
-            none_if_not_found(fs::remove_dir_all(dir.entry(STAGING)))?;
-            create_subdirectory(&dir, STAGING)?;
-            let staging_dir = dir.open_subdirectory(STAGING)?;
+            create_subdirectory(&dir, self.staging_name)?;
+            let staging_dir = dir.open_subdirectory(self.staging_name)?;
             check_private(&staging_dir).map(|()| staging_dir)
         };
-        Ok(StagingDir { dir: self.with_path_context(create())?, path: self.path.join(STAGING) })
+        let path = self.path.join(self.staging_name);
+        Ok(StagingDir { dir: self.with_path_context(create())?, path })
+    }
+
+    /// Deletes the result of [`MemberDir::create_staging_dir`], if there is one.
+    pub fn delete_staging_dir(&self) -> Result<()> {
+        let dir = self.open()?;
+        let result = fs::remove_dir_all(dir.entry(self.staging_name));
+        self.with_path_context(none_if_not_found(result)).map(drop)
     }
 
     /// Deletes everything that only an unfinished command needs.
@@ -232,7 +251,7 @@ impl MemberDir {
 
     /// Returns the old data with this name, which need not exist.
     pub fn old_data(&self, name: &str) -> MemberDir {
-        MemberDir { path: self.path.join(name) }
+        MemberDir::new(&self.path.join(name))
     }
 
     /// Returns the names of the old data, oldest first.
@@ -274,7 +293,7 @@ impl MemberDir {
     /// power failure would create an empty cluster.
     pub fn install_staged_member(&self, name: &str) -> Result<Option<MemberDir>> {
         let dir = self.open()?;
-        let staging_dir = self.with_path_context(dir.open_subdirectory(STAGING))?;
+        let staging_dir = self.with_path_context(dir.open_subdirectory(self.staging_name))?;
         let staged_dir = self.with_path_context(staging_dir.open_subdirectory(STAGED_DATA))?;
         let has_member = self.with_path_context(self.path.join(MEMBER).try_exists())?;
         let install = || {
@@ -295,7 +314,7 @@ impl MemberDir {
             Ok(())
         };
         self.with_path_context(install())?;
-        self.clear_staging()?;
+        self.delete_staging_dir()?;
         Ok(has_member.then(|| self.old_data(name)))
     }
 
@@ -354,7 +373,7 @@ pub struct StagingDir {
 impl StagingDir {
     /// Returns the data directory to prepare, which does not exist at first.
     pub fn member(&self) -> MemberDir {
-        MemberDir { path: self.dir.entry(STAGED_DATA) }
+        MemberDir::new(&self.dir.entry(STAGED_DATA))
     }
 
     /// Returns the path of a temporary file. It is short enough for a Unix socket.
@@ -384,7 +403,7 @@ fn check_private(dir: &OpenDirectory) -> io::Result<()> {
     // NFS may map this process to another user, so a new file shows who it is.
     let own_uid = dir.create_file("owner")?.metadata()?.uid();
     if !is_empty || dir.as_file().metadata()?.uid() != own_uid {
-        return Err(io::Error::other(format!("another user has replaced {STAGING}")));
+        return Err(io::Error::other("another user has replaced the staging directory"));
     }
     Ok(())
 }

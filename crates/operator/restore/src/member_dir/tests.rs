@@ -87,6 +87,22 @@ fn switch_keeps_files_of_administrator() {
 }
 
 #[test]
+fn joining_keeps_staged_backup_and_its_upload() {
+    let directory = TestDirectory::new("joining");
+    let dir = MemberDir::new(directory.path());
+    dir.create_upload().unwrap();
+    create_member(&dir.create_staging_dir().unwrap().member(), RESTORED_CLUSTER, 2);
+
+    let joining_dir = dir.for_joining();
+    create_member(&joining_dir.create_staging_dir().unwrap().member(), OLD_CLUSTER, 2);
+    joining_dir.install_staged_member(NAME).unwrap();
+
+    assert_eq!(dir.cluster_id(), Some(OLD_CLUSTER));
+    assert_eq!(dir.staged().cluster_id(), Some(RESTORED_CLUSTER));
+    assert_eq!(list_names(dir.path()), [STAGING, UPLOAD, MEMBER]);
+}
+
+#[test]
 fn changes_do_not_follow_planted_links() {
     let directory = TestDirectory::new("planted-links");
     let victim_dir = directory.path().join("victim");
