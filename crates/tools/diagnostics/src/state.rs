@@ -9,6 +9,7 @@ use mainstay_proto::{etcdserverpb as api, mainstaypb as pb};
 use tonic::Status;
 
 use crate::ScrapedMetrics;
+use crate::metrics::label_value;
 use crate::report::{
     DiagnosticReport, ReportCell, format_count, format_local_time, format_micros, pluralize,
 };
@@ -104,11 +105,22 @@ impl InspectedMember {
         }
     }
 
+    /// Returns a text like `Mainstay 0.3.0` or `etcd 3.6.5`, or `None` if the member is down.
+    fn describe_version(&self) -> Option<String> {
+        let etcd_version = &self.status.as_ref()?.version;
+        Some(match self.metrics.samples("mainstay_server_version").next() {
+            Some((labels, _)) => format!("Mainstay {}", label_value(labels, "version")),
+            // Releases up to 0.2.0 do not report their own version.
+            None if self.is_mainstay => format!("Mainstay (etcd {etcd_version})"),
+            None => format!("etcd {etcd_version}"),
+        })
+    }
+
     /// Returns the bytes charged to one account of the memory budget.
     pub(crate) fn memory_account_bytes(&self, account: &str) -> u64 {
         self.metrics
             .samples("mainstay_memory_bytes")
-            .find(|(labels, _)| crate::metrics::label_value(labels, "account") == account)
+            .find(|(labels, _)| label_value(labels, "account") == account)
             .map_or(0, |(_, bytes)| bytes as u64)
     }
 
@@ -259,7 +271,6 @@ impl InspectedCluster {
             let rate_cell = |activity: &pb::Period, counts: &Option<pb::Counts>| {
                 Some(ReportCell::Rate(counts.as_ref()?.requests as f64 / period_seconds(activity)))
             };
-            let product_name = if member.is_mainstay { "Mainstay" } else { "etcd" };
 
             vec![
                 member.name.as_str().into(),
@@ -281,11 +292,7 @@ impl InspectedCluster {
                 }),
                 activity_cell(&|activity| Some(ReportCell::Bytes(activity.resident_bytes))),
                 member.db().map(|db| ReportCell::Bytes(db.bytes)).into(),
-                member
-                    .status
-                    .as_ref()
-                    .map(|status| format!("{product_name} {}", status.version))
-                    .into(),
+                member.describe_version().into(),
             ]
         };
 

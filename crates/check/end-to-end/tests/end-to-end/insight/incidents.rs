@@ -158,6 +158,14 @@ fn etcdctl_top_attributes_writes_to_client_and_prefix() {
     );
 }
 
+/// All releases implement the same version of etcd, which says nothing during an upgrade.
+#[test]
+fn etcdctl_top_shows_version_of_mainstay() {
+    let fixture = InsightFixture::start_mainstay();
+    let expected_version = format!("Mainstay {}", env!("CARGO_PKG_VERSION"));
+    assert_contains(&fixture.etcdctl_stdout("top"), &expected_version);
+}
+
 /// Incidents 5 and 6: a client repeatedly lists a large prefix.
 #[test]
 fn large_list_requests_are_still_reported_after_restart() {
