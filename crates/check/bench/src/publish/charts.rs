@@ -30,7 +30,6 @@ const FONT_FAMILY: &str = "Helvetica, Arial, sans-serif";
 /// The height of a bar, as a share of its row.
 const BAR_HEIGHT: f64 = 0.36;
 const TEXT_COLOR: RGBColor = RGBColor(32, 32, 32);
-const GRID_COLOR: RGBColor = RGBColor(228, 228, 228);
 /// Name and color of each side. Color-blind readers can distinguish these colors.
 const SIDE_STYLES: [(Side, &str, RGBColor); 2] = [
     (Side::Mainstay, "Mainstay", RGBColor(0, 114, 178)),
@@ -117,11 +116,10 @@ fn draw_panel(area: &Area, panel: &Panel, values: &[PerSide<f64>]) -> anyhow::Re
         .margin_right(VALUE_WIDTH)
         .x_label_area_size(AXIS_HEIGHT)
         .build_cartesian_2d(0.0..axis_end, -(values.len() as f64)..0.0)?;
+    // Each bar has its value beside it, which grid lines would cross.
     plot.configure_mesh()
-        .disable_y_mesh()
+        .disable_mesh()
         .x_labels(4)
-        .x_max_light_lines(0)
-        .bold_line_style(GRID_COLOR)
         .x_label_formatter(&|value| format_number(*value))
         .label_style(text_style(HPos::Center))
         .x_desc(panel.axis_title)

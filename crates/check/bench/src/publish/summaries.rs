@@ -96,14 +96,14 @@ const FAULTS_CHART: Chart = Chart {
         Panel {
             heading: "A client that knows only\nthe faulty member",
             measure: Measure::FailedThroughFaulty,
-            axis_title: "requests, of about 360",
+            axis_title: "of about 360; the rest wait",
             axis_end: Some(360.0),
         },
         Panel {
             heading: "Two clients of\nthe healthy members",
             measure: Measure::FailedThroughHealthy,
             axis_title: "requests, of about 720",
-            axis_end: Some(360.0),
+            axis_end: Some(720.0),
         },
     ],
 };
