@@ -13,7 +13,7 @@ spec:
   containers:
   - name: etcd
     # The image built by `cargo xtask image` and loaded on the host; see docs/kubernetes/kubeadm.md.
-    image: localhost/mainstay/etcd:3.7.5-mainstay0.3.0-dev
+    image: localhost/mainstay/etcd:3.7.5-mainstay0.3.0
     imagePullPolicy: IfNotPresent
     command:
     - etcd
