@@ -74,6 +74,8 @@ fn v2_discovery_flag_errors_match_etcd_3_5() {
 #[ignore = "needs upstream etcd"]
 fn bootstrap_joins_upstream_cluster_only_after_member_add() {
     let first_member = start_upstream(Etcd, "m0", "");
+    // Nobody can join before this, which may be 4 s after the member starts to serve.
+    wait_for_log(&first_member, "cluster version is updated");
     let join_args = |peer_url: &str| {
         format!(
             "--initial-cluster-state=existing --initial-cluster=m0={},m1={peer_url} \
@@ -98,10 +100,9 @@ fn bootstrap_joins_upstream_cluster_only_after_member_add() {
     assert_eq!(extract_cause(&mainstay_error), extract_cause(&upstream_error));
 
     let mainstay_args = format!("--name=m1 {}", join_args("http://127.0.0.1:8"));
-    let Ok(Bootstrap::Join { cluster, local_id, members }) =
-        bootstrap_mainstay(&split_flags(&mainstay_args))
-    else {
-        panic!("bootstrap must join the existing cluster")
+    let bootstrap = bootstrap_mainstay(&split_flags(&mainstay_args)).unwrap();
+    let Bootstrap::Join { cluster, local_id, members } = bootstrap else {
+        panic!("bootstrap must join the existing cluster: {bootstrap:?}")
     };
 
     let output = run_etcdctl(&first_member, "member list -w json");
