@@ -68,7 +68,7 @@ const CASES: &[Case] = &[
         occupied: &["out/new.db"],
     },
     Case {
-        command: "etcdutl archive verify store --dir=out/new",
+        command: "etcdutl archive verify store --dir=out/new --max-age=0",
         refused: &["out", "out/new"],
         occupied: &["store", "store/00000001"],
     },
