@@ -261,47 +261,67 @@ impl ProcessCluster {
         });
     }
 
-    /// Checks that all running members report the same `HashKV` for the current revision, and
-    /// returns that revision. No writes may be in flight.
+    /// Checks that all running members report the same `HashKV` for the latest revision that they
+    /// have in common, and returns that revision. It includes every write that ended before the
+    /// call. Clients may go on writing and compacting.
     ///
     /// # Panics
-    /// Panics if two hashes differ or a member does not reach the revision in time.
+    /// Panics if two hashes differ, or if the members do not catch up in time.
     pub fn check_equal_hashes(&mut self) -> i64 {
         let members = self.running_members();
-        let revision = self.eventually("a linearizable read succeeds", |cluster| {
+        let min_revision = self.eventually("a linearizable read succeeds", |cluster| {
             cluster.read_linearizable_revision(members[0]).ok()
         });
         // A compaction changes the hash but not the revision, so wait for the applied index too.
-        let applied_index = self
+        let min_applied_index = self
             .eventually("the member reports its status", |cluster| cluster.status(members[0]).ok())
             .applied_index;
-
-        let mut first_hash_and_member = None;
-        for member in members {
-            let hash = self.eventually(&format!("hash of member {}", member + 1), |cluster| {
+        for &member in &members {
+            self.eventually(&format!("member {} catches up", member + 1), |cluster| {
                 let status = cluster.status(member).ok()?;
-                if status.revision < revision || status.applied_index < applied_index {
-                    return None;
-                }
-
-                let result = cluster.query(member, |client| async move {
-                    let request = pb::HashKvRequest { revision };
-                    let response = client.maintenance().hash_kv(request).await?.into_inner();
-                    Ok((response.hash, response.compact_revision))
-                });
-                result.ok()
+                let is_current =
+                    status.revision >= min_revision && status.applied_index >= min_applied_index;
+                is_current.then_some(())
             });
+        }
 
-            let name = &self.nodes[member].name;
-            let kind = self.nodes[member].kind;
-            let (reference_hash, reference_member) =
-                *first_hash_and_member.get_or_insert((hash, member));
+        let (revision, hashes) = self
+            .eventually("all members hash the same range of revisions", |cluster| {
+                cluster.read_comparable_hashes(&members)
+            });
+        let first_name = &self.nodes[members[0]].name;
+        for (&member, hash) in members.iter().zip(&hashes) {
+            let ClusterNode { name, kind, .. } = &self.nodes[member];
             assert_eq!(
-                reference_hash, hash,
-                "{name} ({kind:?}) and member {reference_member} differ at revision \
-                 {revision}"
+                *hash, hashes[0],
+                "{name} ({kind:?}) and {first_name} differ at revision {revision}"
             );
         }
         revision
+    }
+
+    /// Returns the latest revision that all of `members` have, and each one's hash for it.
+    ///
+    /// A hash begins at the member's last compaction, so hashes are comparable only if that is the
+    /// same everywhere. Returns `None` if it is not, or if a request fails.
+    fn read_comparable_hashes(&self, members: &[usize]) -> Option<(i64, Vec<u32>)> {
+        let mut revision = i64::MAX;
+        for &member in members {
+            revision = revision.min(self.status(member).ok()?.revision);
+        }
+
+        let mut responses = Vec::new();
+        for &member in members {
+            let response = self.query(member, |client| async move {
+                client.maintenance().hash_kv(pb::HashKvRequest { revision }).await
+            });
+            responses.push(response.ok()?.into_inner());
+        }
+
+        let compact_revision = responses[0].compact_revision;
+        let are_comparable =
+            responses.iter().all(|response| response.compact_revision == compact_revision);
+        let hashes = responses.iter().map(|response| response.hash).collect();
+        are_comparable.then_some((revision, hashes))
     }
 }
