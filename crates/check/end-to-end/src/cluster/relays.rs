@@ -1,9 +1,14 @@
 //! TCP relays in front of the peer listeners, which can block traffic between any two members in
 //! one or both directions.
 //!
-//! A cut link behaves like a network outage: connections are neither refused nor closed, and data
-//! flows again once the link is healed. The relays identify the member that opened a connection
-//! through `/proc`, so they do not need to parse or modify any messages.
+//! A cut link resembles a network outage: connections are neither refused nor closed, and data
+//! flows again once the link is healed. Unlike in an outage, the blocked data is acknowledged, so a
+//! sender's write timeout does not expire. Tests that depend on it need [`SimulatedHosts`].
+//!
+//! The relays identify the member that opened a connection through `/proc`, so they do not need to
+//! parse or modify any messages.
+//!
+//! [`SimulatedHosts`]: mainstay_testing::SimulatedHosts
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -27,15 +27,15 @@ const LEADER: usize = 1;
 const HEALTHY: usize = 2;
 
 fn start_cluster(name: &'static str, kind: EtcdKind) -> ProcessCluster {
-    start_with_relays(ClusterSpec::unmixed(name, kind, 3))
+    start_with_leader(ClusterSpec::unmixed(name, kind, 3).with_relays())
 }
 
 fn start_cluster_on_volumes(name: &'static str, kind: EtcdKind) -> ProcessCluster {
-    start_with_relays(ClusterSpec::unmixed(name, kind, 3).on_volumes())
+    start_with_leader(ClusterSpec::unmixed(name, kind, 3).with_relays().on_volumes())
 }
 
-fn start_with_relays(spec: ClusterSpec) -> ProcessCluster {
-    let mut cluster = spec.with_relays().start();
+fn start_with_leader(spec: ClusterSpec) -> ProcessCluster {
+    let mut cluster = spec.start();
     cluster.wait_for_cluster_version();
     cluster.move_leader(LEADER);
     cluster
@@ -329,9 +329,12 @@ fn read_metric(cluster: &ProcessCluster, name: &str) -> u64 {
 }
 
 #[test]
-#[ignore = "needs Go"]
+#[ignore = "needs Go and root"]
 fn go_client_loses_no_write_through_isolated_member() {
-    let mut cluster = start_cluster("go-isolated", EtcdKind::Mainstay);
+    // A relay acknowledges the data that it blocks, so the member's old stream to the leader would
+    // outlast the partition, and could swallow the writes that are waiting when it ends.
+    let spec = ClusterSpec::unmixed("go-isolated", EtcdKind::Mainstay, 3).on_hosts();
+    let mut cluster = start_with_leader(spec);
     let clients = [cluster.initial_endpoints(), cluster.nodes[FAULTY].endpoint()];
     let load = GoLoad::start(&clients, Duration::from_secs(60)).expect("the load starts");
     wait_for_revisions(&mut cluster, HEALTHY, 10);
@@ -339,7 +342,7 @@ fn go_client_loses_no_write_through_isolated_member() {
     // Writes that were forwarded into the broken link have an unknown outcome.
     isolate_faulty_member(&mut cluster);
     let pending_requests = read_metric(&cluster, "etcd_server_proposals_pending");
-    // This takes longer than the request timeout.
+    // This takes longer than the request timeout, and than the write timeout of peer connections.
     wait_for_revisions(&mut cluster, HEALTHY, 150);
     cluster.heal();
 
