@@ -280,6 +280,18 @@ pub(super) const LOSSES: &[Cell] = &[
         Measure::Duration,
     ),
     (
+        "Time to hash all keys, on a cloud disk",
+        "cloud-bulk",
+        BulkTask::Hash.label(),
+        Measure::Duration,
+    ),
+    (
+        "Latency (p99) of puts during a compaction, on a cloud disk",
+        "cloud-bulk",
+        BulkTask::Compact.label(),
+        Measure::P99,
+    ),
+    (
         "Slowest single request of Kubernetes, one member",
         "one-member",
         "kube open 1000/s",
@@ -289,6 +301,12 @@ pub(super) const LOSSES: &[Cell] = &[
         "Silence of a watch whose member is cut off from the leader",
         "faults",
         "cut-leader-follower",
+        Measure::WatchSilence,
+    ),
+    (
+        "Silence of a watch when the leader is cut off from its peers",
+        "faults",
+        "isolated-leader",
         Measure::WatchSilence,
     ),
     (
@@ -302,6 +320,18 @@ pub(super) const LOSSES: &[Cell] = &[
         "hostile",
         "2,000 HTTP/1 requests with incomplete headers",
         Measure::MemoryGrowth,
+    ),
+    (
+        "Memory for 1,000 large messages that are never completed",
+        "hostile",
+        "1,000 connections stalled 60 KiB into a 2 MB message",
+        Measure::MemoryGrowth,
+    ),
+    (
+        "Latency (p99) while another client leaves 1,000 large messages incomplete",
+        "hostile",
+        "1,000 connections stalled 60 KiB into a 2 MB message",
+        Measure::P99,
     ),
     (
         "Latency (p99) while another client sends a flood of pings",
