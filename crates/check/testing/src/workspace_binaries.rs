@@ -62,13 +62,10 @@ fn build_binaries(directory: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the path of the current executable cannot be determined.
 pub fn build_directory() -> io::Result<PathBuf> {
-    // Test binaries are in `target/PROFILE/deps`, other binaries in `target/PROFILE`.
     let executable = std::env::current_exe()?;
-    let directory = executable.parent().unwrap_or(&executable);
-    let directory = if directory.ends_with("deps") {
-        directory.parent().unwrap_or(directory)
-    } else {
-        directory
-    };
-    Ok(directory.to_owned())
+    let own_directory = executable.parent().unwrap_or(&executable);
+    // Cargo keeps test binaries at a depth that depends on its version.
+    let profile_directory =
+        own_directory.ancestors().find(|directory| directory.join(".cargo-lock").exists());
+    Ok(profile_directory.unwrap_or(own_directory).to_owned())
 }

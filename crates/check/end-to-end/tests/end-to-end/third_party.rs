@@ -15,10 +15,7 @@ pub(crate) fn source_dir(name: &str) -> PathBuf {
 
 /// Returns `target/third-party-clients/NAME`, where a client's packages are installed.
 pub(crate) fn install_dir(name: &str) -> PathBuf {
-    // A test's binary is in target/PROFILE/deps.
-    let test_binary = std::env::current_exe().expect("a running test has a path");
-    let target_dir = test_binary.ancestors().nth(3).expect("target/PROFILE/deps/test");
-    target_dir.join("third-party-clients").join(name)
+    Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("third-party-clients").join(name)
 }
 
 /// Runs the install commands in `directory`, unless they have already run there for the versions
