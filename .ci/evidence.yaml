@@ -116,10 +116,10 @@ sections:
         needs: *tools
         work: *tests
       - name: upgrade
-        claim: A cluster upgrades from Mainstay 0.2.0 and back under load
+        claim: A cluster upgrades from Mainstay 0.3.0 and back under load
         command: .ci/shipped .ci/test soak --test end-to-end between_mainstay_releases --no-capture
         needs: *tools
-        work: {writes: '(\d+) writes survived the upgrade from 0\.2\.0 '}
+        work: {writes: '(\d+) writes survived the upgrade from 0\.3\.0 '}
       - name: clients
         claim: Published clients for Go, Node, Python and Rust work
         # The skipped tests run only upstream etcd. They help to explain a failure of the others.

@@ -2,7 +2,7 @@
 name: mainstay
 
 x-member: &member
-  image: ${MAINSTAY_IMAGE:-localhost/mainstay/etcd:3.7.5-mainstay0.3.0}
+  image: ${MAINSTAY_IMAGE:-localhost/mainstay/etcd:3.7.5-mainstay0.4.0-dev}
   restart: on-failure
   # A shutdown can take up to 21 seconds.
   stop_grace_period: 30s
