@@ -89,11 +89,6 @@ impl Load {
         Load { shared, clients: RefCell::default(), runtime }
     }
 
-    /// Makes the next verification ignore `rule`, which an older release is known to break.
-    pub fn exempt_from(&self, rule: Rule) {
-        self.shared.state().history.exemptions.push(rule);
-    }
-
     /// Starts the clients of `member`.
     pub fn add_member(&self, member: usize, endpoint: &str) {
         let shared = &self.shared;

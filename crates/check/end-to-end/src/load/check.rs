@@ -145,7 +145,7 @@ struct Checker<'a> {
 
 impl<'a> Checker<'a> {
     fn require(&mut self, rule: Rule, holds: bool, example: fmt::Arguments<'_>) {
-        if !holds && !self.history.exemptions.contains(&rule) {
+        if !holds {
             self.violations.examples.entry(rule).or_insert_with(|| example.to_string());
         }
     }

@@ -235,8 +235,6 @@ pub(super) struct History {
     pub(super) initial_leases: BTreeSet<i64>,
     /// Whether keys outside [`KEY_PREFIX`] and leases outside [`LEASE_IDS`] are legitimate.
     pub(super) has_other_clients: bool,
-    /// The rules that are not checked.
-    pub(super) exemptions: Vec<super::Rule>,
     pub(super) requests: Vec<Request>,
     pub(super) watched_events: Vec<WatchedEvents>,
     pub(super) watch_streams: Vec<WatchStream>,

@@ -163,13 +163,10 @@ fn revision_with_two_contents_is_detected() {
 }
 
 #[test]
-fn header_before_or_after_last_event_is_detected_unless_exempt() {
+fn header_before_or_after_last_event_is_detected() {
     for header_revision in [1, 3] {
         let response = watch_response(header_revision, &[created(2, A, LEASE)]);
-        let mut history = base().receive(2, response);
-        history.assert_breaks(&[Watch(WatchRule::HeadersMatchEvents)]);
-        history.exemptions.push(Watch(WatchRule::HeadersMatchEvents));
-        history.assert_correct();
+        base().receive(2, response).assert_breaks(&[Watch(WatchRule::HeadersMatchEvents)]);
     }
 }
 

@@ -1,7 +1,6 @@
 //! A cluster under load changes its implementation or its version, one member at a time.
 
 use mainstay_end_to_end::cluster::{ClusterSpec, scenarios};
-use mainstay_end_to_end::load::{Rule, WatchRule};
 use mainstay_end_to_end::{
     EtcdKind, TestDirectory, UpstreamVersion, long_timeouts, mainstay_binary,
 };
@@ -58,8 +57,6 @@ fn soak_rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
         }
     }
 
-    // 0.2.0 sends chunks of history under headers that are ahead of them.
-    load.exempt_from(Rule::Watch(WatchRule::HeadersMatchEvents));
     let report = cluster.verify_load(&load).expect("the history is consistent");
     eprintln!("{report:#?}");
     let revision = cluster.check_equal_hashes().to_string();
