@@ -25,7 +25,7 @@ gaps: |
   Other pages list [the code that tests miss](coverage.md), and [the cases that the simulator does not reach](../../crates/check/sim/BUGS.md#cases-that-the-seeds-do-not-reach).
 
 instructions: |
-  Use a disposable machine, because the checks install tools. Most need root on Debian 12, Rust, Go 1.26, `micromamba` and up to 8 GB of memory. In a clone with the full Git history, name a check from the last column of a table:
+  Use a disposable machine, because the checks install tools. Most need root on Debian 12, Rust, Go 1.27, Java 25, Maven 3.10, Node.js 26, Python 3.15, `micromamba` and up to 8 GB of memory. In a clone with the full Git history, name a check from the last column of a table:
 
   ```sh
   cargo xtask evidence kills

@@ -20,11 +20,11 @@
 
 // Declares `next`, a pointer to the libc function that this library overrides.
 #define NEXT(name) \
-  static __typeof__(name) *next; \
+  static typeof(name) *next; \
   if (!next) next = dlsym(RTLD_NEXT, #name)
 
 // Maximum length of a pause. Set by `MAINSTAY_JITTER_MS`.
-static uint64_t max_pause_us = 100000;
+static uint64_t max_pause_us = 100'000;
 
 // Per-thread state, initialized by `init_thread_state`.
 static __thread struct {
@@ -37,7 +37,7 @@ static __thread struct {
   uint64_t no_pause_until_us;
 } self;
 
-__attribute__((constructor)) static void read_environment(void) {
+[[gnu::constructor]] static void read_environment(void) {
   const char *ms = getenv("MAINSTAY_JITTER_MS");
   if (ms && atoi(ms) > 0) max_pause_us = 1000 * (uint64_t)atoi(ms);
 }

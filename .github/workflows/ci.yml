@@ -59,7 +59,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
         with:
-          go: "true"
+          languages: "true"
           cache-key: ${{ matrix.stage }}
       - run: bash .ci/run "$STAGE"
         env:
@@ -79,7 +79,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
         with:
-          go: "true"
+          languages: "true"
       - run: bash .ci/run kubeadm
 
   minimum-rust:

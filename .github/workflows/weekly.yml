@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
         with:
-          go: "true"
+          languages: "true"
       - run: bash .ci/tools
       # The checks that need cgroup v1 are left out, and appear in the summary of the run.
       - id: select
@@ -53,7 +53,7 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/setup
         with:
-          go: "true"
+          languages: "true"
       - run: bash .ci/tools
       - run: bash .ci/xtask evidence "$CHECK"
         env:
@@ -71,7 +71,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/setup
         with:
-          go: "true"
+          languages: "true"
       - run: rustup component add llvm-tools
       - run: bash .ci/coverage basic tools
       - if: ${{ !cancelled() }}

@@ -1,8 +1,8 @@
 name: Set up
 description: Installs Rust and micromamba, and restores the job's compiled dependencies.
 inputs:
-  go:
-    description: Whether to install Go, which builds upstream's clients and servers for the tests.
+  languages:
+    description: Whether to install the languages of upstream etcd and of the tested clients.
     default: "false"
   cache-key:
     description: Separates the caches of a matrix's jobs.
@@ -25,8 +25,15 @@ runs:
       with:
         init-shell: none
         generate-run-shell: false
-    - if: inputs.go == 'true'
+    - if: inputs.languages == 'true'
       uses: actions/setup-go@v6
       with:
-        go-version: "1.26"
+        go-version: "1.27"
         cache-dependency-path: crates/**/go.sum
+    - if: inputs.languages == 'true'
+      run: |
+        prefix=$RUNNER_TEMP/languages
+        micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
+          openjdk=25 maven=3.10 nodejs=26 python=3.15
+        echo "$prefix/bin" >>"$GITHUB_PATH"
+      shell: bash

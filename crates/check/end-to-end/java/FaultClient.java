@@ -1,5 +1,7 @@
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import module java.base;
+
 import io.etcd.jetcd.ByteSequence;
 import io.etcd.jetcd.Client;
 import io.etcd.jetcd.ClientBuilder;
@@ -10,12 +12,6 @@ import io.etcd.jetcd.options.WatchOption;
 import io.etcd.jetcd.watch.WatchEvent;
 import io.etcd.jetcd.watch.WatchResponse;
 import io.grpc.stub.StreamObserver;
-import java.util.Arrays;
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
-import java.util.function.IntFunction;
 
 /**
  * Uses a cluster through the client jetcd, and reports what it sees.
@@ -40,9 +36,9 @@ public class FaultClient {
     for (int deadline : DEADLINES_SECONDS) {
       String prefix = "writes/" + name + "/" + deadline + "-";
       repeat("put", deadline, count -> client.getKVClient().put(bytes(prefix + count), bytes("")));
-      repeat("get", deadline, count -> client.getKVClient().get(bytes("busy")));
+      repeat("get", deadline, _ -> client.getKVClient().get(bytes("busy")));
     }
-    System.out.println("ready");
+    IO.println("ready");
   }
 
   private static void holdLeaseAndLock(Client client, String name) throws Exception {
@@ -53,15 +49,15 @@ public class FaultClient {
 
     client.getLeaseClient().keepAlive(lease, new StreamObserver<LeaseKeepAliveResponse>() {
       public void onNext(LeaseKeepAliveResponse response) {
-        System.out.println("succeeded renew");
+        IO.println("succeeded renew");
       }
 
       public void onError(Throwable error) {
-        System.out.println("failed " + describe(error));
+        IO.println("failed " + describe(error));
       }
 
       public void onCompleted() {
-        System.out.println("ended lease");
+        IO.println("ended lease");
       }
     });
   }
@@ -75,23 +71,23 @@ public class FaultClient {
       public void onNext(WatchResponse response) {
         if (response.isCreatedNotify()) {
           if (creation.complete(null)) {
-            System.out.println("watching " + key);
+            IO.println("watching " + key);
           }
         } else if (response.getEvents().isEmpty()) {
-          System.out.println("noticed a response without events for " + key);
+          IO.println("noticed a response without events for " + key);
         }
         for (WatchEvent event : response.getEvents()) {
-          System.out.println("event " + key + " " + event.getKeyValue().getVersion());
+          IO.println("event " + key + " " + event.getKeyValue().getVersion());
         }
       }
 
       public void onError(Throwable error) {
         lastError = describe(error);
-        System.out.println("noticed an error of the watch of " + key + ": " + lastError);
+        IO.println("noticed an error of the watch of " + key + ": " + lastError);
       }
 
       public void onCompleted() {
-        System.out.println("ended watch of " + key + ": " + lastError);
+        IO.println("ended watch of " + key + ": " + lastError);
       }
     });
     creation.get();
@@ -101,7 +97,7 @@ public class FaultClient {
     new Thread(() -> {
       try {
         for (int count = 0; ; count++) {
-          System.out.println(awaitResult(call, deadline, send.apply(count)));
+          IO.println(awaitResult(call, deadline, send.apply(count)));
           Thread.sleep(1000);
         }
       } catch (InterruptedException error) {
@@ -115,7 +111,7 @@ public class FaultClient {
     try {
       response.get(deadline, TimeUnit.SECONDS);
       return "succeeded " + call;
-    } catch (TimeoutException error) {
+    } catch (TimeoutException _) {
       return "failed deadline exceeded";
     } catch (ExecutionException error) {
       return "failed " + describe(error.getCause());

@@ -56,7 +56,7 @@ impl GoLoad {
         let mut go = Command::new("go");
         go.args(["build", "-buildvcs=false", "-o"]).arg(&path).current_dir(SOURCE_DIR);
         let output = go.output().map_err(|error| {
-            io::Error::other(format!("cannot run go: {error}; install Go 1.26 or later"))
+            io::Error::other(format!("cannot run go: {error}; install Go 1.27 or later"))
         })?;
         if !output.status.success() {
             return Err(io::Error::other(String::from_utf8_lossy(&output.stderr)));

@@ -66,25 +66,25 @@ pub fn require_env_path(variable: &str, script: &str) -> PathBuf {
 }
 
 /// External tools that tests may run: the name, a harmless argument with which to probe for it, and
-/// the Debian packages that provide it.
+/// what to install: Debian packages, or a language whose Debian package is too old.
 const TOOLS: [(&str, &str, &str); 19] = [
     ("busybox", "true", "busybox"),
     ("chromedriver", "--version", "chromium chromium-driver"),
     ("curl", "--version", "curl"),
     ("dpkg-deb", "--version", "dpkg"),
-    ("go", "version", "golang-go, 1.26 or later"),
+    ("go", "version", "Go 1.27"),
     ("ip", "-V", "iproute2"),
-    ("java", "--version", "default-jdk-headless"),
-    ("javac", "--version", "default-jdk-headless"),
+    ("java", "--version", "Java 25"),
+    ("javac", "--version", "Java 25"),
     ("mkfs.btrfs", "-V", "btrfs-progs"),
     ("mkfs.ext4", "-V", "e2fsprogs"),
     ("mkfs.xfs", "-V", "xfsprogs"),
-    ("mvn", "--version", "maven"),
+    ("mvn", "--version", "Maven 3.10"),
     ("nbdkit", "--version", "nbdkit nbdkit-plugin-python"),
-    ("node", "--version", "nodejs npm"),
-    ("npm", "--version", "npm"),
+    ("node", "--version", "Node.js 26"),
+    ("npm", "--version", "Node.js 26"),
     ("protoc", "--version", "protobuf-compiler libprotobuf-dev"),
-    ("python3", "--version", "python3-venv"),
+    ("python3", "--version", "Python 3.15"),
     ("qemu-system-x86_64", "--version", "qemu-system-x86"),
     ("strace", "--version", "strace"),
 ];
@@ -98,7 +98,7 @@ pub fn require_tool(name: &str) -> PathBuf {
     let (_, probe_arg, packages) = entry.unwrap_or_else(|| panic!("{name} is not listed in TOOLS"));
     let is_installed =
         Command::new(name).arg(probe_arg).output().is_ok_and(|output| output.status.success());
-    assert!(is_installed, "{name} is missing: apt-get install {packages}");
+    assert!(is_installed, "{name} is missing: install {packages}");
     PathBuf::from(name)
 }
 

@@ -16,7 +16,7 @@ use crate::workspace_binaries::build_directory;
 use crate::{require_env_path, require_tool};
 
 /// Version of upstream etcd that tests compare Mainstay with, unless they are about a migration.
-pub const UPSTREAM_TEST_VERSION: &str = "3.7.4";
+pub const UPSTREAM_TEST_VERSION: &str = "3.7.5";
 
 const GO_MODULES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../end-to-end/go-member");
 

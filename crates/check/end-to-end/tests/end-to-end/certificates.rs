@@ -19,6 +19,8 @@ use serde_json::Value;
 
 /// Go program that generates the chains and verifies them.
 const GO_VERIFIER_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-certificates");
+/// The Go with which etcd 3.7.5 is released. Go 1.27 accepts other certificates.
+const UPSTREAM_GO_TOOLCHAIN: &str = "go1.26.12";
 
 /// Advice that appears in every error about an unsupported legacy key.
 const LEGACY_KEY_HINT: &str = "generate a new key with `openssl genrsa";
@@ -67,6 +69,7 @@ fn certificate_chain_verification_matches_go() {
     let output = Command::new(go_binary)
         .args(["run", ".", &seed.to_string(), &case_count.to_string()])
         .current_dir(GO_VERIFIER_DIR)
+        .env("GOTOOLCHAIN", UPSTREAM_GO_TOOLCHAIN)
         .output()
         .expect("go starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -153,6 +156,7 @@ fn tls_handshake_accepts_same_key_types_as_go() {
     let mut go_process = Command::new(go_binary)
         .args(["run", ".", "handshakes"])
         .current_dir(GO_VERIFIER_DIR)
+        .env("GOTOOLCHAIN", UPSTREAM_GO_TOOLCHAIN)
         .stdout(Stdio::piped())
         .spawn()
         .expect("go starts");

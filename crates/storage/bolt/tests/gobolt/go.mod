@@ -1,7 +1,7 @@
 module mainstay.example/gobolt
 
-go 1.26.0
+go 1.27.0
 
-require go.etcd.io/bbolt v1.5.0
+require go.etcd.io/bbolt v1.5.1
 
 require golang.org/x/sys v0.49.0 // indirect

@@ -1,6 +1,6 @@
 module mainstay.example/end-to-end/faultclient/v34
 
-go 1.26.0
+go 1.27.0
 
 require (
 	go.etcd.io/etcd v0.0.0-20201125193152-8a03d2e9614b

@@ -85,7 +85,7 @@ fn build_go(module: &str, import_path: &str) -> Command {
 
 fn build_java() -> Command {
     const COPY_DEPENDENCIES: &str =
-        "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
+        "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
     let directory = install_dir("java");
     let pins_file = source_dir("java/pom.xml");
     let mut copy_pins = Command::new("cp");
@@ -96,7 +96,7 @@ fn build_java() -> Command {
 
     let class_path = format!("{0}:{0}/target/dependency/*", directory.display());
     let mut javac = Command::new(require_tool("javac"));
-    javac.args(["-cp", &class_path, "-d"]).arg(&directory);
+    javac.args(["--release", "25", "-cp", &class_path, "-d"]).arg(&directory);
     run_compiler(javac.arg(source_dir("java/FaultClient.java")));
 
     // Many virtual machines start at once, and mostly wait.

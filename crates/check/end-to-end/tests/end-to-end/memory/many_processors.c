@@ -7,8 +7,7 @@
 #include <stdarg.h>
 #include <string.h>
 
-int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
-    (void)pid;
+int sched_getaffinity(pid_t, size_t size, cpu_set_t *set) {
     CPU_ZERO_S(size, set);
     for (int processor = 0; processor < 32; processor++) {
         CPU_SET_S(processor, size, set);

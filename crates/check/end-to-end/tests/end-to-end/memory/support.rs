@@ -39,8 +39,10 @@ pub(super) fn preload_for_16_shards(directory: &TestDirectory) -> String {
     let source = directory.path().join("many_processors.c");
     let library = source.with_extension("so");
     std::fs::write(&source, include_str!("many_processors.c")).expect("the directory is writable");
-    let status =
-        Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    let mut compiler = Command::new("cc");
+    // `gnu2x` is C23 under a name that the compiler of Debian 12 knows too.
+    compiler.args(["-std=gnu2x", "-shared", "-fPIC", "-o"]).args([&library, &source]);
+    let status = compiler.status();
     assert!(status.expect("a C compiler is installed").success());
 
     // `.ci/jitter` preloads a library too.
