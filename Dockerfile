@@ -1,6 +1,6 @@
 # Builds an image from this checkout. See docs/guides/containers.md.
 # Keep its paths and settings equal to those of the release image in xtask/src/packages/image.rs.
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 
 RUN apt-get update \
   && apt-get install -y --no-install-recommends busybox-static \

@@ -17,9 +17,9 @@ jobs:
     environment: release
     timeout-minutes: 180
     # The compiler is pinned, so that the release is reproducible.
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     env:
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v5
         with:

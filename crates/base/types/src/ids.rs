@@ -18,25 +18,30 @@ macro_rules! integer_newtype {
 
 integer_newtype!(
     /// A Raft term (Raft paper, section 5.1). It is 0 before the first election.
-    Term(u64), "{}"
+    Term(u64),
+    "{}"
 );
 integer_newtype!(
     /// Position of an entry in the Raft log. The first entry has index 1, and 0 is the position
     /// before the log.
-    Index(u64), "{}"
+    Index(u64),
+    "{}"
 );
 integer_newtype!(
     /// A member ID. Printed in lowercase hex without leading zeros, as in etcd. 0 means no
     /// member.
-    MemberId(u64), "{:x}"
+    MemberId(u64),
+    "{:x}"
 );
 integer_newtype!(
     /// A cluster ID. Printed like a [`MemberId`].
-    ClusterId(u64), "{:x}"
+    ClusterId(u64),
+    "{:x}"
 );
 integer_newtype!(
     /// A lease ID. Printed as 16 hex digits. 0 means no lease.
-    LeaseId(i64), "{:016x}"
+    LeaseId(i64),
+    "{:016x}"
 );
 
 impl Index {

@@ -48,10 +48,8 @@ impl Pages {
         self.len = self.len.max(offset + bytes.len() as u64);
 
         if offset.is_multiple_of(PAGE_BYTES) && (bytes.len() as u64).is_multiple_of(PAGE_BYTES) {
-            let pages: Vec<Arc<Page>> = bytes
-                .chunks_exact(PAGE_BYTES as usize)
-                .map(|page| Arc::new(page.try_into().expect("each chunk is one page long")))
-                .collect();
+            let (pages, _) = bytes.as_chunks();
+            let pages: Vec<Arc<Page>> = pages.iter().map(|page| Arc::new(*page)).collect();
             self.pages.extend((offset / PAGE_BYTES..).zip(pages.iter().cloned()));
             return Some(pages);
         }

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateRevocationListParams, DnType,
-    IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
+    IsCa, Issuer, KeyIdMethod, KeyPair, PKCS_ECDSA_P256_SHA256, RevokedCertParams, SerialNumber,
+    date_time_ymd,
 };
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
@@ -182,7 +183,7 @@ pub fn replace_file(directory: &Path, name: &str, contents: impl AsRef<[u8]>) ->
 }
 
 fn generate_key() -> KeyPair {
-    KeyPair::generate().expect("key generation succeeds")
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("key generation succeeds")
 }
 
 fn ca_params(customize: impl FnOnce(&mut CertificateParams)) -> CertificateParams {

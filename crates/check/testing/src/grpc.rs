@@ -118,7 +118,7 @@ impl GrpcClient {
             .header("content-type", "application/grpc")
             .header("te", "trailers");
         if !self.token.is_empty() {
-            request = request.header("token", &self.token);
+            request = request.header("token", self.token.as_bytes());
         }
         request.body(()).expect("the path and the token are valid in HTTP")
     }

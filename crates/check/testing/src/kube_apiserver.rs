@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
@@ -153,7 +154,10 @@ fn write_credentials(directory: &Path) -> Arc<ClientConfig> {
 
     let mut roots = RootCertStore::empty();
     roots.add(certified_key.cert.der().clone()).expect("the certificate is valid");
-    Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions");
+    Arc::new(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
 fn create_client(port: u16, tls_config: Arc<ClientConfig>, timeout: Duration) -> TestHttpClient {

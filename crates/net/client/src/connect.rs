@@ -19,6 +19,7 @@ use mainstay_types::url::split_authority;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::aws_lc_rs;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -251,7 +252,7 @@ pub async fn http_get(
     let (mut sender, connection) = handshake.map_err(std::io::Error::other)?;
 
     let request = hyper::Request::get(path)
-        .header(hyper::header::HOST, host)
+        .header(hyper::header::HOST, host.as_bytes())
         .body(String::new())
         .map_err(std::io::Error::other)?;
 
@@ -349,8 +350,10 @@ fn build_tls_config(
     options: &ClientOptions,
     alpn_protocol: &[u8],
 ) -> Result<ClientConfig, ConnectError> {
-    let builder = ClientConfig::builder();
-    let provider = Arc::clone(builder.crypto_provider());
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions");
     let verifier: Arc<dyn ServerCertVerifier> = match &options.ca_file {
         _ if options.skip_verify => Arc::new(AcceptAnyServer),
         None => ServerVerifier::with_system_cas(),

@@ -99,12 +99,13 @@ impl ObjectSplitter {
 
         let is_quote_or_backslash = |byte: u8| byte == b'"' || byte == b'\\';
         // `fold` is faster than `any` here, because it does not branch on each byte.
-        let has_quote_or_backslash = |block: &[u8]| {
+        let has_quote_or_backslash = |block: &[u8; BLOCK_BYTES]| {
             block.iter().fold(false, |has_match, byte| has_match | is_quote_or_backslash(*byte))
         };
 
-        let blocks = self.buffer[self.scanned_len..].chunks_exact(BLOCK_BYTES);
-        let plain_block_count = blocks.take_while(|block| !has_quote_or_backslash(block)).count();
+        let (blocks, _) = self.buffer[self.scanned_len..].as_chunks();
+        let plain_block_count =
+            blocks.iter().take_while(|block| !has_quote_or_backslash(block)).count();
         self.scanned_len += plain_block_count * BLOCK_BYTES;
     }
 

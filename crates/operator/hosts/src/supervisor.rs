@@ -233,7 +233,7 @@ impl<'a> Supervisor<'a> {
             interval = if step == SupervisorStep::Idle { IDLE_INTERVAL } else { ACTIVE_INTERVAL };
             match step {
                 SupervisorStep::Stop | SupervisorStep::Join { .. } => {
-                    self.stop_member().await?;
+                    let _ = self.stop_member().await?;
                     return Ok(self.wait_with(VolumeState::Removed));
                 }
                 SupervisorStep::Recover if self.may_recover().await => return self.recover().await,
@@ -320,7 +320,7 @@ impl<'a> Supervisor<'a> {
     }
 
     async fn recover(&mut self) -> Result<SupervisorPhase> {
-        self.stop_member().await?;
+        let _ = self.stop_member().await?;
         match self.install_first_member(InitialData::Survivor).await {
             Ok(()) => warn!("the cluster is recovered"),
             Err(error) => error!("the cluster is not recovered: {error:#}"),

@@ -5,30 +5,15 @@
 //! [`start_purge_thread`] therefore disables that behavior and purges in the background instead,
 //! once per second.
 
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
 use std::time::Duration;
+
+use mimalloc::sys::mi_option_purge_delay;
 
 /// The allocator that binaries install with `#[global_allocator]`.
 pub use mimalloc::MiMalloc;
 
-#[expect(unsafe_code, reason = "the mimalloc crate has no safe wrappers for these functions")]
-mod ffi {
-    use super::{c_int, c_long};
-
-    // SAFETY: the signatures match mimalloc.h. All three functions take scalar arguments, validate
-    // them, and may be called at any time. Options are written only before a second thread exists.
-    unsafe extern "C" {
-        pub(super) safe fn mi_collect(force: bool);
-        pub(super) safe fn mi_option_get(option: c_int) -> c_long;
-        pub(super) safe fn mi_option_set(option: c_int, value: c_long);
-    }
-}
-
-/// Index of `mi_option_purge_delay` in mimalloc.h, version 3. The option sets how many milliseconds
-/// memory must be free before an allocation purges it.
-const PURGE_DELAY_OPTION: c_int = 15;
-/// mimalloc's default purge delay. If the option has any other value at startup, it is left alone,
-/// because [`PURGE_DELAY_OPTION`] may be the wrong index for this version of mimalloc.
+/// mimalloc's default for how long memory must be free before an allocation purges it.
 const PURGE_DELAY_DEFAULT_MS: c_long = 1_000;
 /// Two weeks, which effectively disables automatic purging. The allocator multiplies the delay and
 /// adds it to a timestamp, so it must not be too large.
@@ -40,12 +25,12 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The last page of each block size is kept for a few more calls.
 pub fn collect_thread_heap() {
     // A forced collection would also purge, which takes too long for a thread that serves clients.
-    ffi::mi_collect(false);
+    mimalloc::collect(false);
 }
 
 /// Returns free memory to the operating system now, except for pages that other threads own.
 pub fn purge() {
-    ffi::mi_collect(true);
+    mimalloc::collect(true);
 }
 
 /// Starts the purge thread. Must be called before any other thread exists. If
@@ -54,14 +39,14 @@ pub fn purge() {
 /// # Errors
 /// Fails if the thread cannot be spawned, in which case the allocator keeps its default delay.
 pub fn start_purge_thread() -> std::io::Result<()> {
-    if ffi::mi_option_get(PURGE_DELAY_OPTION) != PURGE_DELAY_DEFAULT_MS {
+    if mimalloc::option_get(mi_option_purge_delay) != PURGE_DELAY_DEFAULT_MS {
         return Ok(());
     }
 
-    ffi::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MAX_MS);
+    mimalloc::option_set(mi_option_purge_delay, PURGE_DELAY_MAX_MS);
     let spawn_result = std::thread::Builder::new().name("heap".to_owned()).spawn(purge_loop);
     if spawn_result.is_err() {
-        ffi::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_DEFAULT_MS);
+        mimalloc::option_set(mi_option_purge_delay, PURGE_DELAY_DEFAULT_MS);
     }
     spawn_result.map(drop)
 }
@@ -91,12 +76,12 @@ mod tests {
     #[test]
     fn purge_thread_releases_freed_memory_without_further_allocations() {
         assert_eq!(
-            ffi::mi_option_get(PURGE_DELAY_OPTION),
+            mimalloc::option_get(mi_option_purge_delay),
             PURGE_DELAY_DEFAULT_MS,
             "unexpected mimalloc version"
         );
         start_purge_thread().expect("the purge thread starts");
-        assert_eq!(ffi::mi_option_get(PURGE_DELAY_OPTION), PURGE_DELAY_MAX_MS);
+        assert_eq!(mimalloc::option_get(mi_option_purge_delay), PURGE_DELAY_MAX_MS);
 
         let allocations: Vec<Vec<u8>> = (0..100).map(|n| vec![n + 1; 1 << 20]).collect();
         let peak_mb = resident_mb();

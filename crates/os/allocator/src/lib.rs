@@ -3,8 +3,8 @@
 //! The `mimalloc` feature provides the allocator of Mainstay's binaries. Embedded members use
 //! [`purge_system_allocator`] instead.
 //!
-//! This crate depends on no other Mainstay crate. Its only unsafe code declares C functions that
-//! have no safe wrappers.
+//! This crate depends on no other Mainstay crate. Its only unsafe code declares a C function that
+//! has no safe wrapper.
 
 #[cfg(feature = "mimalloc")]
 mod bundled;

@@ -33,10 +33,8 @@ impl OsRng {
             }
         }
 
-        let chunks = bytes.chunks_exact(8);
-        self.buffer.extend(chunks.map(|chunk| {
-            u64::from_le_bytes(chunk.try_into().expect("chunks_exact gives eight bytes"))
-        }));
+        let (chunks, _) = bytes.as_chunks();
+        self.buffer.extend(chunks.iter().copied().map(u64::from_le_bytes));
     }
 }
 

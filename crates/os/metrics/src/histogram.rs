@@ -55,9 +55,8 @@ impl Histogram {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
 
-        let add_value = |bits| Some((f64::from_bits(bits) + value).to_bits());
-        // The closure always returns `Some`, so the update cannot fail.
-        let _ = self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_value);
+        let add_value = |bits| (f64::from_bits(bits) + value).to_bits();
+        self.sum.update(Ordering::Relaxed, Ordering::Relaxed, add_value);
     }
 
     /// Returns the inclusive upper bounds of the buckets, in ascending order.

@@ -122,7 +122,9 @@ impl AuditPolicy {
     /// Fails if the YAML is invalid or a rule names an unknown call. Such a rule would never
     /// match, which could go unnoticed.
     pub fn parse(yaml: &str, known_calls: &[&str]) -> Result<AuditPolicy, AuditPolicyError> {
-        let mut policy: AuditPolicy = serde_saphyr::from_str(yaml)
+        // With this option, a key without a value is an empty list.
+        let options = serde_saphyr::options! { null_as_string: true };
+        let mut policy: AuditPolicy = serde_saphyr::from_str_with_options(yaml, options)
             .map_err(|error| AuditPolicyError::Syntax(error.to_string()))?;
 
         for (index, rule) in policy.rules.iter_mut().enumerate() {

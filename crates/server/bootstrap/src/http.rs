@@ -200,8 +200,10 @@ impl HttpClient {
             Some(_) => format!("http://{}{}", target.authority, request.path),
             None => request.path,
         };
-        let mut builder =
-            Request::builder().method(request.method).uri(uri).header(HOST, &target.authority);
+        let mut builder = Request::builder()
+            .method(request.method)
+            .uri(uri)
+            .header(HOST, target.authority.as_bytes());
         if let Some(value) = forwarding_proxy.and_then(|proxy| proxy.authorization.as_ref()) {
             builder = builder.header(PROXY_AUTHORIZATION, value);
         }

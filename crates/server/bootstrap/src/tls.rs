@@ -8,6 +8,7 @@ use mainstay_config::{Config, TlsFiles, TlsVersion};
 use mainstay_startup_files::load_peer_client_tls;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, SupportedProtocolVersion};
 use rustls_pki_types::CertificateDer;
 
@@ -59,19 +60,26 @@ fn anonymous_client_config(
     .map(|(_, protocol)| protocol)
     .collect();
 
-    let mut config = ClientConfig::builder_with_protocol_versions(&versions)
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
+    let mut config = build_client_config(&versions, verifier);
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
 /// Returns the TLS configuration for v2 discovery: the system's CAs and no client certificate.
 pub(crate) fn discovery_client_config() -> Arc<ClientConfig> {
-    let verifier = ServerVerifier::with_system_cas();
-    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
-    Arc::new(builder.with_no_client_auth())
+    Arc::new(build_client_config(rustls::DEFAULT_VERSIONS, ServerVerifier::with_system_cas()))
+}
+
+fn build_client_config(
+    versions: &[&'static SupportedProtocolVersion],
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> ClientConfig {
+    ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_protocol_versions(versions)
+        .expect("the flags allow a version that the provider supports")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth()
 }
 
 /// Reads all certificates in a file, and adds the path to any error.

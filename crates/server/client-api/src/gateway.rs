@@ -240,7 +240,7 @@ fn error_response(status: &Status) -> Response<ResponseBody> {
     let mut response =
         json_response(http_status(status.code), ResponseFrame::plain(json_body.into()));
     if status.code == Code::Unauthenticated
-        && let Ok(challenge) = HeaderValue::from_str(&status.message)
+        && let Ok(challenge) = HeaderValue::from_bytes(status.message.as_bytes())
     {
         response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
     }

@@ -2,6 +2,8 @@
 //!
 //! As in etcd, keys are case-insensitive, and unknown keys are ignored.
 
+use std::ops::Range;
+
 use serde_json::Value as Json;
 use serde_saphyr::DuplicateKeyPolicy;
 
@@ -84,19 +86,30 @@ fn parse_yaml(document: &str) -> Result<Json, serde_saphyr::Error> {
         // Only the first document is used. Templates often emit extra `---` separators.
         let result = serde_saphyr::read_with_options(&mut document.as_bytes(), options).next();
 
-        // A token such as `5e871234` overflows a float, so etcd reads it as a string. To do the
-        // same, quote the value and parse the document again.
-        let Some(Err(serde_saphyr::Error::NonFiniteFloat { value, location })) = &result else {
+        // etcd reads a number that overflows as a string. To do the same, quote the value and
+        // parse the document again.
+        let Some(Err(error)) = &result else {
             return result.unwrap_or(Ok(Json::Null));
         };
-        let first_char = document.char_indices().nth(location.span().offset() as usize);
-        let Some((offset, _)) =
-            first_char.filter(|(offset, _)| document[*offset..].starts_with(value))
-        else {
+        let Some(span) = find_overflowing_number(&document, error) else {
             return result.unwrap_or(Ok(Json::Null));
         };
-        document.replace_range(offset..offset + value.len(), &format!("'{value}'"));
+        document.insert(span.end, '\'');
+        document.insert(span.start, '\'');
     }
+}
+
+/// Returns the bytes of `document` that caused `error`, if they are a float such as `5e871234`, or a
+/// hexadecimal number of more than 64 bits. Random tokens can look like both.
+fn find_overflowing_number(document: &str, error: &serde_saphyr::Error) -> Option<Range<usize>> {
+    let (start, _) = document.char_indices().nth(error.location()?.span().offset() as usize)?;
+    let text = &document[start..];
+    if let serde_saphyr::Error::NonFiniteFloat { value, .. } = error {
+        return text.starts_with(value).then_some(start..start + value.len());
+    }
+
+    let digit_count = text.strip_prefix("0x")?.bytes().take_while(u8::is_ascii_hexdigit).count();
+    (digit_count > 16).then_some(start..start + "0x".len() + digit_count)
 }
 
 /// Returns whether an empty value means the default. That applies to URLs, and to the lists that

@@ -34,9 +34,10 @@ pub(crate) const CLUSTER_ID_MISMATCH: &str = "cluster ID mismatch";
 /// The error message that upstream uses when a member learns of its own removal.
 pub(crate) const MEMBER_REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// Converts ASCII text into a header value.
+/// Converts text into a header value. The host of a URL need not be ASCII.
 pub(crate) fn header_value(text: impl ToString) -> HeaderValue {
-    HeaderValue::from_str(&text.to_string()).expect("IDs, versions and validated URLs are ASCII")
+    HeaderValue::from_bytes(text.to_string().as_bytes())
+        .expect("IDs, versions and validated URLs have no control characters")
 }
 
 /// Adds the headers that identify the sender of a request.
@@ -186,6 +187,15 @@ mod tests {
         for invalid_id in ["", "+1", "-1", "0x1", "1ffffffffffffffff", "g"] {
             assert_eq!(parse_member_id(invalid_id), None, "{invalid_id}");
         }
+    }
+
+    #[test]
+    fn sender_headers_accept_hosts_that_are_not_ascii() {
+        let mut headers = HeaderMap::new();
+        let urls = ["unix://zürich:2380".to_owned()];
+        insert_sender_headers(&mut headers, "köln:2380", LOCAL_IDENTITY, &urls);
+        assert_eq!(headers[HOST].as_bytes(), "köln:2380".as_bytes());
+        assert_eq!(headers[PEER_URLS].as_bytes(), urls[0].as_bytes());
     }
 
     #[test]

@@ -463,8 +463,8 @@ fn count_in_subtree(
     let first_child = start_key.map_or(0, |key| branch.child_index(key));
     let last_child = end_key.map_or(branch.children.len() - 1, |key| branch.child_index(key));
     let mut count = 0;
-    for child_index in first_child..=last_child {
-        let child = &branch.children[child_index];
+    for (child_index, child) in branch.children[..=last_child].iter().enumerate().skip(first_child)
+    {
         let start_key = start_key.filter(|_| child_index == first_child);
         let end_key = end_key.filter(|_| child_index == last_child);
         // The cached count is valid if no key was created or deleted after `revision`.

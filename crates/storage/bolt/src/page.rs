@@ -96,7 +96,8 @@ impl PageHeader {
 
 /// Parses a free list page. Returns the declared number of ids and the ids actually present.
 pub(crate) fn read_freelist(header: PageHeader, bytes: &[u8]) -> (u64, Vec<u64>) {
-    let mut ids = bytes[PAGE_HEADER_BYTES..].chunks_exact(8).map(|id| u64_at(id, 0));
+    let (ids, _) = bytes[PAGE_HEADER_BYTES..].as_chunks();
+    let mut ids = ids.iter().copied().map(u64::from_le_bytes);
     let count = match header.count {
         // bbolt stores a count that is too large for the header in front of the page ids.
         u16::MAX => ids.next().unwrap_or(0),

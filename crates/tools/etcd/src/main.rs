@@ -105,7 +105,7 @@ fn run_member(
     let greeting_config = should_print_greeting.then(|| config.clone());
     let print_greeting = move |is_new_member: bool| {
         if let Some(config) = &greeting_config {
-            print_output(0, "", &greeting(config, is_new_member));
+            let _ = print_output(0, "", &greeting(config, is_new_member));
         }
     };
     match run::run(&config, print_greeting) {

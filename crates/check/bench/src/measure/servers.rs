@@ -11,6 +11,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::ca::{TestCa, replace_file};
 use mainstay_testing::{EtcdProcess, MemberFlags, MemoryCgroup, SimulatedHosts};
 use rustls::ClientConfig;
+use rustls::crypto::aws_lc_rs;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -80,7 +81,9 @@ pub(crate) fn load_client_config(
     let private_key =
         PrivateKeyDer::from_pem_file(key_path).map_err(|error| file_error(key_path, &error))?;
 
-    let mut config = ClientConfig::builder()
+    let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, private_key)
         .map_err(|error| file_error(cert_path, &error))?;

@@ -293,7 +293,7 @@ impl Connection {
 
 /// Periodically compacts revisions that a watcher has seen, through each member in turn.
 pub(super) async fn run_compactor(shared: Arc<Shared>) {
-    for turn in 0.. {
+    for turn in 0..usize::MAX {
         sleep(COMPACTION_INTERVAL).await;
         let revision = shared.state().watched_revision - shared.options.compaction_lag;
         if let Some(connection) = shared.pick_member(turn) {

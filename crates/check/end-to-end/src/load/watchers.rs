@@ -208,7 +208,7 @@ impl Connection {
 /// Watches each member in turn, and always resumes after the last event.
 pub(super) async fn run_moving_watcher(shared: Arc<Shared>) {
     let mut revision = shared.state().history.initial_revision;
-    for turn in 0.. {
+    for turn in 0..usize::MAX {
         if let Some(connection) = shared.pick_member(turn) {
             let _ = timeout(WATCH_TIME_PER_MEMBER, connection.watch(&mut revision, None)).await;
         }
@@ -220,7 +220,7 @@ pub(super) async fn run_moving_watcher(shared: Arc<Shared>) {
 /// compaction before, during or after that.
 pub(super) async fn run_late_watcher(shared: Arc<Shared>) {
     let mut watched_compaction = shared.options.initial_revision;
-    for turn in 0.. {
+    for turn in 0..usize::MAX {
         let compact_revision = shared.state().requested_compaction;
         if compact_revision > watched_compaction
             && let Some(connection) = shared.pick_member(turn)

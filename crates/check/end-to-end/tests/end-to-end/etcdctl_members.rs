@@ -444,9 +444,9 @@ fn check_promote_when_ready(kind: EtcdKind) {
 
     // A new upstream member fetches the member list from an arbitrary peer, and exits if that list
     // is outdated.
-    for n in 0..3 {
+    for node in &cluster.nodes[..3] {
         eventually("every member lists the learner", || {
-            let line = format!("member list --endpoints={}", cluster.nodes[n].endpoint());
+            let line = format!("member list --endpoints={}", node.endpoint());
             (run_etcdctl_line(&upstream_etcdctl, &line).stdout.lines().count() == 4).then_some(())
         });
     }
@@ -662,12 +662,9 @@ fn removed_member_exits_and_cluster_keeps_serving() {
 fn every_member_serves_lease_requests() {
     let upstream_etcdctl = require_upstream_binary(UpstreamBinary::Etcdctl);
     let cluster = start_cluster(EtcdKind::Mainstay, &[]);
-    for n in 0..3 {
+    for (n, node) in cluster.nodes[..3].iter().enumerate() {
         let run_etcdctl = |line: &str| {
-            run_etcdctl_line(
-                &upstream_etcdctl,
-                &format!("{line} --endpoints={}", cluster.nodes[n].endpoint()),
-            )
+            run_etcdctl_line(&upstream_etcdctl, &format!("{line} --endpoints={}", node.endpoint()))
         };
         let grant_output = run_etcdctl("lease grant 1000").stdout;
         let id = grant_output.split(' ').nth(1).expect("the output has a lease ID").to_owned();

@@ -17,7 +17,7 @@ use mainstay_certificates::{
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    PublicKeyData as _,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData as _,
 };
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -193,7 +193,7 @@ impl CertificateAuthority {
             });
         }
 
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let cert = params.signed_by(&key, issuer)?;
 
         // A supplied CA may be restricted to other names or purposes, or not be a CA at all.
@@ -280,7 +280,7 @@ fn generate_ca(days: u16) -> Result<IssuedCertificate> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     Ok(IssuedCertificate { cert: params.self_signed(&key)?, key })
 }
 

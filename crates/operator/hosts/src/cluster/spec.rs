@@ -122,11 +122,14 @@ impl ClusterSpec {
     }
 
     pub(super) fn parse(text: &str) -> Result<ClusterSpec> {
+        // With this option, a key without a value is an empty list or map.
+        let options = serde_saphyr::options! { null_as_string: true };
         // The lines around an error may have secrets.
-        let spec: ClusterSpec = serde_saphyr::from_str(text).map_err(|error| {
-            let formatter = serde_saphyr::UserMessageFormatter;
-            anyhow!(error.without_snippet().render_with_formatter(&formatter))
-        })?;
+        let spec: ClusterSpec =
+            serde_saphyr::from_str_with_options(text, options).map_err(|error| {
+                let formatter = serde_saphyr::UserMessageFormatter;
+                anyhow!(error.without_snippet().render_with_formatter(&formatter))
+            })?;
         spec.expiry()?;
         ensure!(!spec.hosts.is_empty(), "it lists no hosts");
         let mut seen_hosts = BTreeSet::new();

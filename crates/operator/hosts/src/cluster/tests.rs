@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use super::ClusterCommand;
 use super::settings::describe_change;
+use super::spec::ClusterSpec;
 
 #[derive(clap::Parser)]
 struct CommandLine {
@@ -275,4 +276,15 @@ fn external_ca_is_rejected_if_it_cannot_issue_valid_certificates() {
 
     let flags = write_external_ca(&ca_dir, |params| params.is_ca = IsCa::ExplicitNoCa);
     ClusterDir::empty().assert_rejected(&format!("init a {flags}"), "members would reject");
+}
+
+#[test]
+fn cluster_file_reads_key_without_value_as_empty() {
+    let text = "id: a
+version: b
+hosts: [{address: 10.0.0.1}]
+certificates: {expire: 2030-01-01, clients: }
+settings:
+";
+    assert!(ClusterSpec::parse(text).unwrap().settings.is_empty());
 }

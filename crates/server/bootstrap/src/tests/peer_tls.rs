@@ -7,6 +7,7 @@ use std::sync::Arc;
 use mainstay_testing::TestDirectory;
 use mainstay_testing::ca::{TestCa, replace_file};
 use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs;
 use rustls::server::WebPkiClientVerifier;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -16,9 +17,14 @@ use crate::fakes::FakeResolver;
 /// Starts a fake member that requires a client certificate. It lists itself and the joining member.
 fn start_tls_member(ca: &TestCa) -> SocketAddr {
     let leaf = ca.issue_named_cert("server", "127.0.0.1");
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier =
-        WebPkiClientVerifier::builder(Arc::new(ca.roots())).build().expect("valid roots");
-    let config = ServerConfig::builder()
+        WebPkiClientVerifier::builder_with_provider(Arc::new(ca.roots()), Arc::clone(&provider))
+            .build()
+            .expect("valid roots");
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
         .with_client_cert_verifier(verifier)
         .with_single_cert(leaf.chain_der(), leaf.key_der())
         .expect("the key matches the certificate");

@@ -492,7 +492,7 @@ impl<F: Future<Output = ()> + 'static> Executor<F> for LocalExecutor {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 

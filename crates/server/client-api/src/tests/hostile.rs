@@ -356,7 +356,7 @@ fn stalled_request_bodies_are_evicted_to_admit_large_put() {
 
 /// tonic ends each request with an empty frame, which may arrive after the response.
 #[test]
-fn requests_that_end_after_their_responses_do_not_close_connection() {
+fn requests_that_end_after_their_responses_neither_close_connection_nor_stay_in_memory() {
     let server = TestMember::start_with(local_config());
     run(async {
         let mut socket = connect_h2(&server.address()).await;
@@ -370,16 +370,20 @@ fn requests_that_end_after_their_responses_do_not_close_connection() {
             socket.write_all(&encode_frame(DATA, END_STREAM, stream_id, &[])).await.expect("sent");
         }
 
-        call_without_ending_request(&mut socket, 4_001).await;
+        // The server ignores data for a stream that it remembers, and resets any other again.
+        let forgotten_count = call_without_ending_request(&mut socket, 4_001).await;
+        assert!(forgotten_count >= 1_900, "only {forgotten_count} of 2,000 streams are forgotten");
     });
 }
 
 /// Calls `Status` without ending the request, and reads frames until the server resets the stream.
-async fn call_without_ending_request(socket: &mut TcpStream, stream_id: u32) {
+/// Returns the number of other streams that were reset in the meantime.
+async fn call_without_ending_request(socket: &mut TcpStream, stream_id: u32) -> usize {
     let headers = encode_frame(HEADERS, END_HEADERS, stream_id, &status_call_headers());
     let message = encode_frame(DATA, 0, stream_id, &[0; 5]);
     socket.write_all(&[headers, message].concat()).await.expect("sent");
 
+    let mut other_reset_count = 0;
     loop {
         let mut header = [0; 9];
         socket.read_exact(&mut header).await.expect("the connection is open");
@@ -389,7 +393,8 @@ async fn call_without_ending_request(socket: &mut TcpStream, stream_id: u32) {
 
         assert_ne!(frame_type, GOAWAY, "{}", payload.escape_ascii());
         if frame_type == RST_STREAM && u32::from_be_bytes(frame_stream_id) == stream_id {
-            return;
+            return other_reset_count;
         }
+        other_reset_count += usize::from(frame_type == RST_STREAM);
     }
 }

@@ -143,11 +143,8 @@ impl PublishedState {
     /// Lets a downgrade lower the storage version, if the snapshot at `index` is new enough.
     pub(crate) fn record_saved_snapshot(&self, index: Index) {
         let clear_if_covered = |required_index| (required_index <= index.0).then_some(0);
-        let _ = self.downgrade_index.fetch_update(
-            Ordering::AcqRel,
-            Ordering::Acquire,
-            clear_if_covered,
-        );
+        let _ =
+            self.downgrade_index.try_update(Ordering::AcqRel, Ordering::Acquire, clear_if_covered);
     }
 }
 

@@ -24,8 +24,8 @@ fn history_checker_detects_lost_acknowledged_writes() {
     cluster.wait_for_writes(&load, 200);
 
     // Restart those two members from their outdated backups.
-    for member in 0..3 {
-        cluster.nodes[member].kill();
+    for node in &mut cluster.nodes {
+        node.kill();
     }
     load.remove_member(2);
     for member in [0, 1] {

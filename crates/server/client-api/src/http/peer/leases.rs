@@ -83,6 +83,7 @@ pub(super) async fn handle_time_to_live(
 }
 
 /// Decodes the protobuf body of a POST request, or returns the error response to send.
+#[expect(clippy::result_large_err, reason = "the callers return the response at once")]
 async fn read_request<T: Message + Default>(
     http: &HttpEndpoints,
     mut http_request: HttpRequest,

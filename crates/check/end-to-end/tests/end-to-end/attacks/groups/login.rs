@@ -7,7 +7,7 @@ use mainstay_end_to_end::EtcdKind;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::grpc::{GrpcClient, block_on_with_timeout};
 use mainstay_testing::{TIMEOUT, http, is_soak};
-use rcgen::KeyPair;
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 
 use super::report_if;
 use crate::attacks::Vulnerabilities;
@@ -70,7 +70,7 @@ fn forge_jwts(public_pem: &str) -> Vec<(&'static str, String)> {
 /// Sends forged and expired JWTs to a member that signs its tokens with ES256.
 pub(crate) fn use_invalid_jwts(kind: EtcdKind) -> Vulnerabilities {
     let directory = mainstay_end_to_end::TestDirectory::new("holes-keys");
-    let key_pair = KeyPair::generate().expect("a key");
+    let key_pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
     let public_key_path = directory.path().join("pub.pem");
     let private_key_path = directory.path().join("priv.pem");
     fs::write(&public_key_path, key_pair.public_key_pem()).expect("the file is accessible");
