@@ -119,6 +119,8 @@ fn decode_block(label: &str, lines: &[&str]) -> Option<PemBlock> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -133,7 +135,7 @@ mod tests {
                 PrivateKeyDer::Pkcs8(key_pair.serialize_der().into())
             );
         }
-        assert!(matches!(parse_with_label("ENCRYPTED PRIVATE"), Err(PemFileError::Passphrase)));
+        assert_matches!(parse_with_label("ENCRYPTED PRIVATE"), Err(PemFileError::Passphrase));
         assert!(parse_with_label("PUBLIC").is_err());
     }
 

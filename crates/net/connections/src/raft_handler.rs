@@ -1,7 +1,6 @@
 //! The interface through which the `peer` crate handles `/raft` requests on the peer listener.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::rc::Rc;
 
@@ -11,7 +10,7 @@ use hyper::body::Incoming;
 
 /// The body of a Raft HTTP response. The connection's shard polls it, and sends all data from one
 /// poll in a single write.
-pub type RaftBody = Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible>>>;
+pub type RaftBody = Pin<Box<dyn http_body::Body<Data = Bytes, Error = !>>>;
 
 /// A future that produces a Raft HTTP response. Runs on the connection's shard.
 pub type RaftResponse = Pin<Box<dyn Future<Output = Response<RaftBody>>>>;

@@ -1,6 +1,5 @@
 //! The operator's own metrics, and the listener that serves them.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +79,7 @@ async fn serve(listener: TcpListener, registry: Arc<Registry>) {
         };
 
         let service = service_fn(|request: hyper::Request<_>| {
-            std::future::ready(Ok::<_, Infallible>(respond(request.uri().path(), &registry)))
+            std::future::ready(Ok::<_, !>(respond(request.uri().path(), &registry)))
         });
         let mut http = http1::Builder::new();
         let connection = http.keep_alive(false).serve_connection(TokioIo::new(socket), service);

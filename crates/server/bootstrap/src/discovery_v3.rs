@@ -363,6 +363,8 @@ fn prefix_end(prefix: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn registration(key: &str, value: &str, revision: i64) -> Registration {
@@ -413,7 +415,7 @@ mod tests {
         // URLs are only validated when the list is built.
         let invalid_registration = registration(&member_key("d"), "d=nowhere", 1);
         assert_eq!(members.add(&keys, &invalid_registration), Ok(()));
-        assert!(matches!(members.to_initial_cluster(2), Err(DiscoveryError::InvalidPeerUrl)));
+        assert_matches!(members.to_initial_cluster(2), Err(DiscoveryError::InvalidPeerUrl));
     }
 
     #[test]

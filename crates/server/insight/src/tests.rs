@@ -1,5 +1,7 @@
 //! Tests for request counting, the activity history, key reports and runtime settings.
 
+use std::assert_matches;
+
 use mainstay_mvcc::KeyIndex;
 use mainstay_proto::Message as _;
 use mainstay_types::Revision;
@@ -218,7 +220,7 @@ fn settings_change_is_all_or_nothing_and_expires_at_deadline() {
         change_settings(&[quota, ("log-level", "loud")]),
         Err(SettingsError::InvalidValue { .. })
     ));
-    assert!(matches!(change_settings(&[quota, ("name", "x")]), Err(SettingsError::UnknownName(_))));
+    assert_matches!(change_settings(&[quota, ("name", "x")]), Err(SettingsError::UnknownName(_)));
     assert!(settings.prefix_quotas().is_empty());
 
     change_settings(&[quota]).unwrap();

@@ -1,7 +1,6 @@
 //! The transport thread. It runs all communication with other members and also processes their
 //! messages, so that a message never waits for another thread to wake up.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::thread::JoinHandle;
@@ -16,7 +15,7 @@ use tokio::task::LocalSet;
 pub(crate) struct TransportThread(mpsc::UnboundedSender<LocalTask>);
 
 /// A handle to a task on the transport thread. Dropping it cancels the task.
-pub(crate) struct TaskHandle(oneshot::Sender<Infallible>);
+pub(crate) struct TaskHandle(oneshot::Sender<!>);
 
 impl TaskHandle {
     pub(crate) fn is_finished(&self) -> bool {

@@ -239,7 +239,7 @@ mod tests {
 
         let mut buffer = Vec::new();
         let mut revisions = Vec::new();
-        let Ok(()) = item.visit_oldest_first::<std::convert::Infallible>(&mut buffer, |change| {
+        let Ok(()) = item.visit_oldest_first::<!>(&mut buffer, |change| {
             revisions.push(change.revision().main);
             Ok(())
         });

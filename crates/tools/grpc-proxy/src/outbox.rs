@@ -179,6 +179,8 @@ impl Drop for OutboxReader {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn push_kilobytes(outbox: &Outbox, kilobytes: usize) {
@@ -204,7 +206,7 @@ mod tests {
 
         let mut cx = Context::from_waker(Waker::noop());
         let mut read_chunk =
-            || assert!(matches!(readers[1].poll_next(&mut cx), Poll::Ready(Some(Ok(_)))));
+            || assert_matches!(readers[1].poll_next(&mut cx), Poll::Ready(Some(Ok(_))));
         read_chunk();
         assert!(!small_outbox.is_full());
         read_chunk();

@@ -115,7 +115,7 @@ impl ProxyRegistry {
         &self,
         resolver: &ProxyRegistrySettings,
         lease_id: &std::cell::Cell<i64>,
-    ) -> Result<std::convert::Infallible, ErrorTrailers> {
+    ) -> Result<!, ErrorTrailers> {
         let ttl = resolver.ttl_seconds;
         let grant_request = pb::LeaseGrantRequest { ttl, id: 0 };
         let lease: pb::LeaseGrantResponse =

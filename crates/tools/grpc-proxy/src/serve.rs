@@ -1,6 +1,5 @@
 //! Listeners and client connections.
 
-use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -221,7 +220,7 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
                 ),
                 Err(status) => (error_response(&status.into(), None), None),
             };
-            Ok::<_, Infallible>(response.map(|body| TrackedResponse::new(body, open_request)))
+            Ok::<_, !>(response.map(|body| TrackedResponse::new(body, open_request)))
         })
     });
 

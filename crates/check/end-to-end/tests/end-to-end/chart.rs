@@ -1,6 +1,7 @@
 //! Tests of the manifests that `helm` renders from the chart. The `helm_chart` scenarios in
 //! `crates/check/kubeadm-testbed` deploy them on a real kubelet.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -91,7 +92,7 @@ fn etcd_and_supervisor_accept_flags_rendered_by_helm_chart() {
             default_host: &|| None,
         };
         let load_result = mainstay_config::load(&config_sources);
-        assert!(matches!(load_result, ConfigOutcome::Run { .. }), "{load_result:?}");
+        assert_matches!(load_result, ConfigOutcome::Run { .. });
 
         // Outside a pod, the supervisor accepts its flags, and then fails to read a Secret or
         // the service account.

@@ -1,6 +1,7 @@
 //! Compares Mainstay with upstream on up to 20,000 random operations, and checks that the
 //! comparison detects injected differences.
 
+use std::assert_matches;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
@@ -90,7 +91,7 @@ fn differential_run_detects_and_shrinks_wrong_delete_count() {
     });
 
     assert!(minimal_ops.len() <= 3, "two puts, or a txn, and a delete: {minimal_ops:?}");
-    assert!(matches!(minimal_ops.last(), Some(DifferentialOp::Delete(_))));
+    assert_matches!(minimal_ops.last(), Some(DifferentialOp::Delete(_)));
 }
 
 #[test]

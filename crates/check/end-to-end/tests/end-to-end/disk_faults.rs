@@ -5,6 +5,7 @@
 //! error, serves reads, can restart, and accepts writes again once space is freed. No acknowledged
 //! data is lost in either case.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -264,7 +265,7 @@ fn commit_into_sparse_db_can_be_retried_after_full_disk() {
 
     disk.fill();
     let result = commit_large_value(&mut bolt, 1, 2);
-    assert!(matches!(result, Err(mainstay_bolt::Error::Full { .. })), "{result:?}");
+    assert_matches!(result, Err(mainstay_bolt::Error::Full { .. }));
 
     disk.free_space();
     commit_large_value(&mut bolt, 1, 2).expect("the disk has free space");

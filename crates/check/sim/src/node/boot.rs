@@ -1,6 +1,5 @@
 //! Starts a member by running the production boot sequence on a simulated disk.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -96,7 +95,7 @@ fn check_index_checkpoint(state_machine: &StateMachine) -> anyhow::Result<()> {
     let scanned_view = loader.finish(state_machine.backend())?.store.view();
     let encode_index = |view: &View| {
         let mut bytes = Vec::new();
-        let Ok(()) = view.key_index().encode::<Infallible>(usize::MAX, &mut |block| {
+        let Ok(()) = view.key_index().encode::<!>(usize::MAX, &mut |block| {
             bytes.extend_from_slice(block);
             Ok(())
         });

@@ -8,6 +8,8 @@ mod forged_messages;
 mod new_leader;
 mod snapshot_policy;
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, InitialRaftLog, Message,
@@ -206,7 +208,7 @@ fn invalid_peer_message_is_reported_as_ignored() {
     let mut member = new_leader(|_| {});
     let kind = mainstay_raft::MessageKind::Hup;
     member.feed(RaftInput::Peer(Message { kind, from: MemberId(2), ..Message::default() }));
-    assert!(matches!(persist_and_apply(&mut member).as_slice(), [Effect::Ignored { .. }]));
+    assert_matches!(persist_and_apply(&mut member).as_slice(), [Effect::Ignored { .. }]);
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Failover tests against fake servers that respond, hang, disconnect or return errors.
 
-use std::convert::Infallible;
 use std::future::{pending, ready};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -84,7 +83,7 @@ async fn serve_connection(
                     headers.insert("content-type", HeaderValue::from_static("application/grpc"));
                     headers.insert("grpc-status", HeaderValue::from(code as i32));
                     headers.insert("grpc-message", HeaderValue::from_static(message));
-                    return Ok::<_, Infallible>(response);
+                    return Ok::<_, !>(response);
                 }
                 FakeReply::Disconnect => {
                     disconnect_trigger.notify_one();

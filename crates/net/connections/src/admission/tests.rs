@@ -1,5 +1,6 @@
 //! Tests of the memory accounting for connections and messages, and of closing stalled connections.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Waker;
@@ -209,7 +210,7 @@ fn proxy_holds_back_one_large_response_while_memory_is_full() {
     assert!(first.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context()).is_pending());
 
     let result = second.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context());
-    assert!(matches!(result, Poll::Ready(Err(_))));
+    assert_matches!(result, Poll::Ready(Err(_)));
 }
 
 /// Measures only memory that has been freed, which a refresh returns to the kernel.

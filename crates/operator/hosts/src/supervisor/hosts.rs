@@ -5,7 +5,6 @@
 //! `unusable`, `diverged`, or `foreign INDEX` for data from another address. Every response is
 //! checked against the requested URL, because a pod's cached address may have been reassigned.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -259,7 +258,7 @@ impl<'a> HostProber<'a> {
         &self,
         volume: VolumeState,
         data_dir: &MemberDir,
-    ) -> Result<impl Future<Output = Infallible> + use<>> {
+    ) -> Result<impl Future<Output = !> + use<>> {
         let config = &self.settings.member.config;
         let url = config.listen_peer_urls.first().context("no --listen-peer-urls")?;
         let tls = if self.is_report_authenticated(url) {

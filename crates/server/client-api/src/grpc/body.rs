@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -54,12 +53,12 @@ pub(crate) trait LineSource {
 
 impl http_body::Body for ResponseBody {
     type Data = ResponseFrame;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<HttpFrame<ResponseFrame>, Infallible>>> {
+    ) -> Poll<Option<Result<HttpFrame<ResponseFrame>, !>>> {
         let frame = match &mut *self {
             ResponseBody::Empty => None,
             ResponseBody::Plain(data) => data.take().map(HttpFrame::data),

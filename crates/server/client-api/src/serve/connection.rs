@@ -5,7 +5,6 @@
 //! request. A *spare* connection is one that is admitted beyond the connection limit, so that
 //! health probes still get through.
 
-use std::convert::Infallible;
 use std::error::Error as _;
 use std::future::{Future, poll_fn};
 use std::io;
@@ -264,7 +263,7 @@ impl ConnectionContext {
 async fn handle_http2_request(
     context: Rc<ConnectionContext>,
     request: Request<Incoming>,
-) -> Result<Response<TrackedResponse<ResponseBody>>, Infallible> {
+) -> Result<Response<TrackedResponse<ResponseBody>>, !> {
     let grants_trust_on_success = context.begin_request(request.headers());
     let open_request = match OpenRequest::begin(&context.admission, &request) {
         Ok(open_request) => Some(open_request),
@@ -322,7 +321,7 @@ async fn handle_http_request(
     context: Rc<ConnectionContext>,
     upgrade: Option<UpgradeSlot>,
     request: Request<Incoming>,
-) -> Result<Response<ResponseBody>, Infallible> {
+) -> Result<Response<ResponseBody>, !> {
     let grants_trust_on_success = context.begin_request(request.headers());
     let is_http1 = request.version() < Version::HTTP_2;
     let _open_request =

@@ -1,6 +1,5 @@
 //! The server: binds listeners, starts the shards, and shuts them down.
 
-use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -556,7 +555,7 @@ pub struct RunningServer {
     budget: Arc<MemoryBudget>,
     threads: Vec<JoinHandle<()>>,
     /// One channel per shard started by [`ApiServer::serve_on`]. Each closes when its shard exits.
-    local_shards: Vec<std::sync::mpsc::Receiver<Infallible>>,
+    local_shards: Vec<std::sync::mpsc::Receiver<!>>,
     /// Reloads changed certificates.
     reload_thread: Option<TlsReloadThread>,
 }

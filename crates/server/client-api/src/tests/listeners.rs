@@ -1,5 +1,6 @@
 //! Tests for listeners, protocol detection, limits and shutdown.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use mainstay_grpc::errors;
@@ -251,7 +252,7 @@ fn bind_error_identifies_unusable_url() {
 
     let error =
         expect_bind_error(ServerConfig { client_urls: vec!["ftp://x".into()], ..local_config() });
-    assert!(matches!(error, BindError::Url { flag: "--listen-client-urls", .. }), "{error}");
+    assert_matches!(error, BindError::Url { flag: "--listen-client-urls", .. });
 
     let metrics_urls = vec!["https://127.0.0.1:0".into()];
     let error = expect_bind_error(ServerConfig { metrics_urls, ..local_config() });

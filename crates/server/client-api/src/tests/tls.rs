@@ -3,6 +3,7 @@
 mod refused;
 mod revoked;
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -308,7 +309,7 @@ fn tls_min_and_max_versions_are_enforced() {
 
     tls_settings.min_version = TlsVersion::Tls13;
     let error = expect_bind_error(tls_settings);
-    assert!(matches!(error, BindError::Tls(TlsError::EmptyVersionRange)), "{error}");
+    assert_matches!(error, BindError::Tls(TlsError::EmptyVersionRange));
 
     std::fs::remove_dir_all(&dir).expect("removed");
 }

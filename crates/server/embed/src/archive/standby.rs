@@ -4,7 +4,6 @@
 //! A standby runs no Raft node, has no WAL and accepts no clients or peers, because its database
 //! still lists the members of the source cluster. It serves only its metrics.
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -237,7 +236,7 @@ async fn serve_metrics(listener: TcpListener, stats: Arc<StandbyStats>) {
             "/livez" => response.body_mut().push_str("ok\n"),
             _ => *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE,
         }
-        std::future::ready(Ok::<_, Infallible>(response))
+        std::future::ready(Ok::<_, !>(response))
     };
 
     loop {

@@ -1,5 +1,6 @@
 //! A member that fails stops by itself, tells its host why, and leaves other members running.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -96,10 +97,10 @@ fn panic_during_startup_or_shutdown_releases_data_directory() {
     let dir = TestDirectory::new("embed-control-panic");
 
     let result = Etcd::start_blocking(config(dir.path(), "a", &["--name=panics-in-startup"]));
-    assert!(matches!(result, Err(StartError::Panicked(_))), "{result:?}");
+    assert_matches!(result, Err(StartError::Panicked(_)));
 
     let result = start(config(dir.path(), "a", &["--name=panics-in-shutdown"])).shutdown_blocking();
-    assert!(matches!(result, Err(ShutdownError::Failed(StopCause::Panicked(_)))), "{result:?}");
+    assert_matches!(result, Err(ShutdownError::Failed(StopCause::Panicked(_))));
 
     put(&start(config(dir.path(), "a", &[])), "key");
 }
@@ -115,7 +116,7 @@ fn fatal_disk_error_is_reported_to_host() {
         etcd.stop_cause()
     });
 
-    assert!(matches!(&cause, StopCause::Failed(message) if message.contains("snap")), "{cause}");
+    assert_matches!(&cause, StopCause::Failed(message) if message.contains("snap"));
     assert_eq!(new_runtime().block_on(etcd.stopped()), cause);
     assert_eq!(new_runtime().block_on(etcd.ready()), Err(cause.clone()));
     assert_eq!(etcd.shutdown_blocking(), Err(ShutdownError::Failed(cause)));

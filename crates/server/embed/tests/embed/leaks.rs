@@ -1,5 +1,6 @@
 //! Members leave no thread or file descriptor behind. Each test runs in a process of its own.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -129,24 +130,24 @@ fn failed_startup_returns_typed_error_and_leaks_nothing() {
         };
 
         let used_url = format!("--listen-peer-urls={}", running_member.peer_urls()[0]);
-        assert!(matches!(start_error("a", &used_url), StartError::AddressInUse(_)));
+        assert_matches!(start_error("a", &used_url), StartError::AddressInUse(_));
         assert!(!dir.join("a").exists());
-        assert!(matches!(start_error("running", "--name=b"), StartError::DataDirInUse(_)));
-        assert!(matches!(start_error("a", "--auth-token=unknown"), StartError::AuthToken(_)));
-        assert!(matches!(start_error("a", "--audit-policy-file=/missing"), StartError::Audit(_)));
+        assert_matches!(start_error("running", "--name=b"), StartError::DataDirInUse(_));
+        assert_matches!(start_error("a", "--auth-token=unknown"), StartError::AuthToken(_));
+        assert_matches!(start_error("a", "--audit-policy-file=/missing"), StartError::Audit(_));
         let other_cluster = "--initial-cluster=b=http://127.0.0.1:1";
-        assert!(matches!(start_error("a", other_cluster), StartError::Bootstrap(_)));
+        assert_matches!(start_error("a", other_cluster), StartError::Bootstrap(_));
 
         let result =
             Etcd::start_cluster_blocking([config(dir, "b", &[]), config(dir, "c", &[&used_url])]);
-        assert!(matches!(result, Err(StartError::AddressInUse(_))));
+        assert_matches!(result, Err(StartError::AddressInUse(_)));
 
         put(&running_member, "key");
         running_member.shutdown_blocking().unwrap();
         let segment = dir.join("running/member/wal/0000000000000000-0000000000000000.wal");
         fs::remove_file(&segment).unwrap();
         fs::create_dir(&segment).unwrap();
-        assert!(matches!(start_error("running", "--name=running"), StartError::Storage(_)));
+        assert_matches!(start_error("running", "--name=running"), StartError::Storage(_));
     });
 }
 

@@ -1,5 +1,6 @@
 //! Starting a member, and the errors that prevent it.
 
+use std::assert_matches;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
@@ -136,7 +137,7 @@ fn builder_rejects_config_file() {
     std::fs::write(&file, "snapshot-count: 500\n").unwrap();
     let flag = format!("--config-file={}", file.display());
     let result = EtcdConfig::builder(dir.path().join("a")).arg(flag).build();
-    assert!(matches!(result, Err(ConfigError::DataDirOverridden(_))), "{result:?}");
+    assert_matches!(result, Err(ConfigError::DataDirOverridden(_)));
 }
 
 #[test]
@@ -149,7 +150,7 @@ fn damaged_wal_of_only_member_returns_damaged() {
     let file = std::fs::File::options().write(true).open(segment).unwrap();
     file.write_all_at(&[0xff; 16], 32).unwrap();
     let result = Etcd::start_blocking(config);
-    assert!(matches!(result, Err(StartError::Damaged(_))), "{result:?}");
+    assert_matches!(result, Err(StartError::Damaged(_)));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests of disk space management: the database shrinks under load, defragmentation does not
 //! block requests, and a member disarms its own quota alarm if configured to.
 
+use std::assert_matches;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -252,7 +253,7 @@ fn defragment_fails_on_damaged_page() {
         }
 
         let result = runtime.handle().defragment().await;
-        assert!(matches!(result, Err(RequestError::Storage(_))), "{result:?}");
+        assert_matches!(result, Err(RequestError::Storage(_)));
     });
     runtime.stop();
 }

@@ -192,7 +192,7 @@ struct DbBody {
 
 impl http_body::Body for DbBody {
     type Data = Bytes;
-    type Error = std::convert::Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,

@@ -214,6 +214,8 @@ fn parse_hash_body(body: &Bytes) -> Result<PeerCallResponse, ResponseBodyError> 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use mainstay_types::MemberId;
 
     use super::*;
@@ -243,8 +245,8 @@ mod tests {
             Ok(PeerCallResponse::Version { server: make_version(7, 1), cluster: None })
         );
 
-        assert!(matches!(parse("{}"), Err(PeerCallError::Malformed(_))));
-        assert!(matches!(parse("404 page not found\n"), Err(PeerCallError::Malformed(_))));
+        assert_matches!(parse("{}"), Err(PeerCallError::Malformed(_)));
+        assert_matches!(parse("404 page not found\n"), Err(PeerCallError::Malformed(_)));
     }
 
     #[test]
@@ -271,7 +273,7 @@ mod tests {
             parse_raw_response(&call, 400, b"mvcc: required revision has been compacted\n");
         let body = "mvcc: required revision has been compacted".to_owned();
         assert_eq!(result, Err(PeerCallError::Refused { status: 400, body }));
-        assert!(matches!(parse_raw_response(&call, 200, b"[]"), Err(PeerCallError::Malformed(_))));
+        assert_matches!(parse_raw_response(&call, 200, b"[]"), Err(PeerCallError::Malformed(_)));
     }
 
     #[test]
@@ -288,7 +290,7 @@ mod tests {
 
         let result =
             parse_raw_response(&PeerCall::LeaseRenew { lease: LeaseId(8) }, 200, &response);
-        assert!(matches!(result, Err(PeerCallError::Malformed(_))));
+        assert_matches!(result, Err(PeerCallError::Malformed(_)));
 
         let ttl_call = PeerCall::LeaseTimes { lease: LeaseId(7), keys: true };
         let result = parse_raw_response(&ttl_call, 404, b"lease not found\n");
@@ -308,7 +310,7 @@ mod tests {
         }
 
         assert_eq!(parse(200, "{}"), Ok(PeerCallResponse::Features(PeerFeatures::default())));
-        assert!(matches!(parse(200, "[]"), Err(PeerCallError::Malformed(_))));
+        assert_matches!(parse(200, "[]"), Err(PeerCallError::Malformed(_)));
 
         let upstream_result = parse(404, "404 page not found\n");
         assert!(

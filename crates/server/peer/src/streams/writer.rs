@@ -4,7 +4,6 @@
 //! into as few writes as possible.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::Future as _;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -129,12 +128,12 @@ impl StreamWriter {
 
 impl http_body::Body for StreamWriter {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let this = &mut *self;
         let is_heartbeat_due = this.poll_heartbeat_timer(cx);
         if this.batch.is_empty() {

@@ -1,5 +1,6 @@
 //! Tests of fetching the database or the term from other members during a repair.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use mainstay_member_runtime::{
@@ -98,7 +99,7 @@ fn db_fetch_error_is_temporary_if_peers_lag_or_are_unreachable() {
         unusable_donors: Vec::new(),
     };
     let result = transport.fetch_db(&request, &mut |_| Ok(()));
-    assert!(matches!(result, Err(PeerFetchError::Temporary(_))), "{result:?}");
+    assert_matches!(result, Err(PeerFetchError::Temporary(_)));
 }
 
 #[test]

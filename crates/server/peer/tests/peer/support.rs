@@ -373,7 +373,7 @@ async fn serve_connection(
     let remote_addr = remote_addr.to_string();
     let service = service_fn(|request: hyper::Request<_>| {
         let response = handler.handle(request, &remote_addr);
-        async move { Ok::<_, std::convert::Infallible>(response.await) }
+        async move { Ok::<_, !>(response.await) }
     });
     // Clients may close the connection abruptly, so errors are expected.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(io), service).await;

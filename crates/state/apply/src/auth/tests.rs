@@ -1,5 +1,6 @@
 //! Tests of authentication in the state machine: rows, responses, effects and permission checks.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -552,7 +553,7 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
         "root",
         RaftRequest { auth_user_change_password: Some(password_change), ..Default::default() },
     );
-    assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserChangePassword(_))));
+    assert_matches!(result.outcome, Ok(ApplyReply::AuthUserChangePassword(_)));
     assert!(result.effects.auth_changed && !result.effects.auth_enabled);
     assert_eq!(
         result.effects.token_change.as_deref(),
@@ -574,7 +575,7 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
     let revoke_request = pb::AuthUserRevokeRoleRequest { name: user_name(), role: "r".into() };
     let request = RaftRequest { auth_user_revoke_role: Some(revoke_request), ..Default::default() };
     let result = fixture.apply_as_user("root", request);
-    assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserRevokeRole(_))));
+    assert_matches!(result.outcome, Ok(ApplyReply::AuthUserRevokeRole(_)));
     assert_eq!(result.effects.token_change, None);
 
     let auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "r".into() });
@@ -587,7 +588,7 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
     let auth_user_delete = Some(pb::AuthUserDeleteRequest { name: user_name() });
     let request = RaftRequest { auth_user_delete, ..Default::default() };
     let result = fixture.apply_as_user("root", request.clone());
-    assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserDelete(_))));
+    assert_matches!(result.outcome, Ok(ApplyReply::AuthUserDelete(_)));
     assert_eq!(
         result.effects.token_change.as_deref(),
         Some(&TokenChange::InvalidatedForUser(user_name()))
@@ -602,11 +603,11 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
     assert_eq!(fixture.committed_row(Bucket::AuthRoles, "r"), None);
 
     let repeated_enable = fixture.apply_as_user("root", auth_enable_request());
-    assert!(matches!(repeated_enable.outcome, Ok(ApplyReply::AuthEnable(_))));
+    assert_matches!(repeated_enable.outcome, Ok(ApplyReply::AuthEnable(_)));
     assert!(!repeated_enable.effects.auth_changed && !repeated_enable.effects.auth_enabled);
 
     let disable_result = fixture.apply_as_user("root", auth_disable_request());
-    assert!(matches!(disable_result.outcome, Ok(ApplyReply::AuthDisable(_))));
+    assert_matches!(disable_result.outcome, Ok(ApplyReply::AuthDisable(_)));
     assert_eq!(disable_result.effects.token_change.as_deref(), Some(&TokenChange::InvalidatedAll));
     assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[0][..]);
     assert!(fixture.apply_as_user("", raft_put_request(put_request("z"))).outcome.is_ok());
@@ -670,7 +671,7 @@ fn database_with_auth_enabled_opens_only_if_options_allow_auth() {
     assert!(effects.auth_enabled && effects.auth_changed);
     assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[1][..]);
 
-    assert!(matches!(fixture.restart(options_without_auth), Err(StateLoadError::AuthEnabled)));
+    assert_matches!(fixture.restart(options_without_auth), Err(StateLoadError::AuthEnabled));
 
     fixture.restart(default_options()).unwrap();
     assert!(fixture.state_machine.auth().is_enabled());

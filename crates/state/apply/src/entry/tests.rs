@@ -1,5 +1,7 @@
 //! Tests for decoding log entries written by upstream etcd and by Mainstay.
 
+use std::assert_matches;
+
 use super::*;
 
 fn normal_entry(data: impl Into<Bytes>) -> Entry {
@@ -59,10 +61,10 @@ fn decode_returns_request_id_user_and_command() {
     let decoded_entry = decode(&entry).unwrap();
     assert_eq!(decoded_entry.request_id, 6);
     assert_eq!((decoded_entry.auth_info.user.as_str(), decoded_entry.auth_info.revision), ("u", 1));
-    assert!(matches!(decoded_entry.command, EntryCommand::Request(Request::Txn(_))));
+    assert_matches!(decoded_entry.command, EntryCommand::Request(Request::Txn(_)));
 
     let decoded_entry = decode(&normal_entry(Bytes::new())).unwrap();
-    assert!(matches!(decoded_entry.command, EntryCommand::Empty));
+    assert_matches!(decoded_entry.command, EntryCommand::Empty);
 }
 
 #[test]
@@ -199,7 +201,7 @@ fn decode_rejects_malformed_and_unknown_entries() {
     }
 
     let joint_change_entry = Entry { kind: EntryKind::ConfChangeV2, ..normal_entry(Bytes::new()) };
-    assert!(matches!(decode(&joint_change_entry).unwrap_err().reason, EntryFault::ConfChangeV2));
+    assert_matches!(decode(&joint_change_entry).unwrap_err().reason, EntryFault::ConfChangeV2);
 
     let unknown_field_300 = [0xe2, 0x12, 0];
     let error = decode(&normal_entry(unknown_field_300.to_vec())).unwrap_err().to_string();
@@ -237,7 +239,7 @@ fn decoder_skips_fields_ignored_by_upstream_even_in_nested_txns() {
     for ignored_field in [encode_field(3, b"no lease"), groups, oversized_tag_field] {
         let put_bytes = [put.encode_to_vec(), ignored_field].concat();
         let command = decode(&normal_entry(encode_field(4, &put_bytes))).unwrap().command;
-        assert!(matches!(command, EntryCommand::Request(Request::Put(request)) if request == put));
+        assert_matches!(command, EntryCommand::Request(Request::Put(request)) if request == put);
 
         let mut txn_bytes = encode_field(2, &encode_field(2, &put_bytes));
         let mut expected_bytes = encode_field(2, &encode_field(2, &put.encode_to_vec()));

@@ -1,5 +1,6 @@
 //! Tests of the state machine on a simulated disk: rows, outcomes, effects and restarts.
 
+use std::assert_matches;
 use std::path::Path;
 
 use mainstay_backend::BackendOptions;
@@ -463,12 +464,12 @@ fn unsupported_cluster_version_and_unknown_member_are_fatal() {
         cluster_member_attr_set: Some(unknown_member_request),
         ..Default::default()
     };
-    assert!(matches!(apply_expecting_fault(&mut fixture, request), EntryFault::Attributes(_)));
+    assert_matches!(apply_expecting_fault(&mut fixture, request), EntryFault::Attributes(_));
 
     assert_eq!(fixture.state_machine.last_applied().0, Index(0));
     let status_request =
         pb::InternalRaftRequest { auth_status: Some(Default::default()), ..Default::default() };
-    assert!(matches!(fixture.apply_request(status_request).outcome, Ok(ApplyReply::AuthStatus(_))));
+    assert_matches!(fixture.apply_request(status_request).outcome, Ok(ApplyReply::AuthStatus(_)));
 }
 
 #[test]

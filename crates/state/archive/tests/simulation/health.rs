@@ -1,5 +1,7 @@
 //! Tests of the restorable time, and of restores from an archive with unusable objects.
 
+use std::assert_matches;
+
 use mainstay_archive::{
     ReplayError, ReplayTarget, VerificationScope, choose_newest_timeline, choose_timeline,
 };
@@ -212,7 +214,7 @@ fn diverged_base_snapshot_fails_verification_and_is_skipped_by_restore() {
         for _ in 0..3 {
             sim.run(25, HOUR);
             let result = verify_first_timeline(&sim, VerificationScope::New);
-            assert!(matches!(result, Err(ReplayError::Diverged(..))), "{result:?}");
+            assert_matches!(result, Err(ReplayError::Diverged(..)));
             assert!(can_restore_latest(&sim));
         }
 

@@ -1,5 +1,6 @@
 //! Tests that a bug in the member trips the archive's assertions, but a bad store or disk does not.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -78,7 +79,7 @@ fn standby_continues_after_full_disk_interrupts_replay() {
     sim.run(3, SECOND);
 
     disk.set_capacity(Some(1));
-    assert!(matches!(standby.step(), Err(ReplayError::Backend(_))));
+    assert_matches!(standby.step(), Err(ReplayError::Backend(_)));
 
     disk.set_capacity(None);
     standby.step().unwrap();

@@ -1,5 +1,7 @@
 //! Expiry, retry, renewal, spreading and checkpoints, with simulated time.
 
+use std::assert_matches;
+
 use super::*;
 
 const OPTIONS: LeaseTimerOptions =
@@ -263,7 +265,7 @@ fn timer_handles_one_million_leases() {
     assert_eq!(timer.leases.len(), 1_000_000);
 
     for i in (1..=1_000_000).step_by(7) {
-        assert!(matches!(timer.renew(at_second(30), LeaseId(i)), LeaseRenewal::Renewed(_)));
+        assert_matches!(timer.renew(at_second(30), LeaseId(i)), LeaseRenewal::Renewed(_));
     }
     assert!(timer.poll_expired(at_second(59), 500).is_empty());
     assert!(timer.expiry_queue.len() <= 1_000_000);

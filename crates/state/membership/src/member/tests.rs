@@ -1,5 +1,7 @@
 //! Compares encoded members and configuration changes with the JSON that etcd writes.
 
+use std::assert_matches;
+
 use super::*;
 
 fn sample_member() -> Member {
@@ -127,5 +129,5 @@ fn conf_change_decode_rejects_wrong_id_context_or_type() {
     ));
 
     entry.r#type = Some(9);
-    assert!(matches!(MembershipChange::decode(&entry), Err(MembershipDecodeError::UnknownType(9))));
+    assert_matches!(MembershipChange::decode(&entry), Err(MembershipDecodeError::UnknownType(9)));
 }

@@ -55,7 +55,7 @@ fn collect_keys(index: &KeyIndex, range: &KeyRange, revision: Option<i64>) -> Ve
 
 fn encode_index(index: &KeyIndex) -> Vec<Vec<u8>> {
     let mut blocks = Vec::new();
-    let Ok(()) = index.encode::<std::convert::Infallible>(100, &mut |block| {
+    let Ok(()) = index.encode::<!>(100, &mut |block| {
         blocks.push(block.to_vec());
         Ok(())
     });

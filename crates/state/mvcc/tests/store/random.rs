@@ -2,7 +2,6 @@
 //! After each step, random queries must return the same results as the model.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use bytes::Bytes;
 use mainstay_backend::{Backend, Batch};
@@ -176,7 +175,7 @@ impl StoreSimulation {
 
     fn take_checkpoint(&mut self) {
         let mut blocks = Vec::new();
-        let Ok(()) = self.store.view().key_index().encode::<Infallible>(100, &mut |block| {
+        let Ok(()) = self.store.view().key_index().encode::<!>(100, &mut |block| {
             blocks.push(block.to_vec());
             Ok(())
         });

@@ -1,5 +1,6 @@
 //! Tests that an interrupted restore leaves a complete directory or none, and can be retried.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -252,7 +253,7 @@ fn concurrent_restore_is_rejected_without_disturbing_first_restore() {
     let mut rejections = 0;
     mainstay_snapshot_file::restore(&first_disk, &default_options, &mut |_| {
         let second_result = run_restore(&second_disk, &default_options);
-        assert!(matches!(second_result, Err(SnapshotFileError::Busy(_))), "{second_result:?}");
+        assert_matches!(second_result, Err(SnapshotFileError::Busy(_)));
         rejections += 1;
     })
     .unwrap();
@@ -290,7 +291,7 @@ fn restore_does_not_remove_modified_wal_or_wal_of_other_cluster() {
     bytes[200] ^= 1;
     modified_disk.install(segment, &bytes);
     let result = run_restore(&modified_disk, &layout.options_with_wal_dir(&default_options));
-    assert!(matches!(result, Err(SnapshotFileError::WalDirExists(_))), "{result:?}");
+    assert_matches!(result, Err(SnapshotFileError::WalDirExists(_)));
     assert_eq!(modified_disk.contents(segment), Some(bytes));
 
     // The WAL is unmodified, but belongs to a restore with different members.
@@ -301,7 +302,7 @@ fn restore_does_not_remove_modified_wal_or_wal_of_other_cluster() {
         &interrupted_disk.copy(),
         &layout.options_with_wal_dir(&restore_options(&other_members)),
     );
-    assert!(matches!(result, Err(SnapshotFileError::WalDirExists(_))), "{result:?}");
+    assert_matches!(result, Err(SnapshotFileError::WalDirExists(_)));
 
     // Retrying the original restore succeeds.
     run_restore(&interrupted_disk, &layout.options_with_wal_dir(&default_options)).unwrap();

@@ -1,5 +1,6 @@
 //! Tests of how snapshot files and restore destinations are validated.
 
+use std::assert_matches;
 use std::path::Path;
 
 use mainstay_env::Disk;
@@ -176,7 +177,7 @@ fn restore_rejects_bolt_file_without_meta_bucket() {
     let options =
         RestoreOptions { snapshot: path, skip_hash_check: true, ..restore_options(&members) };
     let error = run_restore(&disk, &options).expect_err("the meta bucket is missing");
-    assert!(matches!(&error, SnapshotFileError::NotEtcd(name) if name == "meta"), "{error}");
+    assert_matches!(&error, SnapshotFileError::NotEtcd(name) if name == "meta");
 }
 
 #[test]

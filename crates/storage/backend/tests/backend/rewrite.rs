@@ -1,5 +1,7 @@
 //! Tests of rewriting the file in steps, with commits in between.
 
+use std::assert_matches;
+
 use mainstay_backend::bolt::ChecksumState;
 use mainstay_backend::{Backend, BackendError};
 use mainstay_env::{Disk as _, Rng as _};
@@ -88,7 +90,7 @@ fn snapshot_cancels_rewrite() {
     snapshot.write_at(0, &leader_disk.contents(DB_PATH).unwrap()).unwrap();
     backend.replace_db("/snapshot".as_ref(), &mut |_, _, _| {}).unwrap();
 
-    assert!(matches!(backend.advance_rewrite(u64::MAX), Err(BackendError::RewriteInterrupted)));
+    assert_matches!(backend.advance_rewrite(u64::MAX), Err(BackendError::RewriteInterrupted));
     assert!(disk.metadata(COPY_PATH.as_ref()).unwrap().is_none());
     assert!(read_all_buckets(&backend).unwrap() == leader_generator.contents);
 }

@@ -1,6 +1,7 @@
 //! Page checksums detect damage on every read, never flag an intact page, and never prevent the db
 //! from being used.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -90,7 +91,7 @@ fn commit_can_be_replaced_after_any_of_its_writes_finds_disk_full() {
 
         disk.fail(FailingCall::WriteWithoutSpace, write_number);
         match bolt.commit(generator.next_batch(&mut model.clone())) {
-            Err(error) => assert!(matches!(error, Error::Full { .. }), "{error}"),
+            Err(error) => assert_matches!(error, Error::Full { .. }),
             Ok(()) if bolt.take_checksum_error().is_some() => continue,
             Ok(()) => {
                 return assert!(write_number > 3, "data, checksums and meta page are written");
@@ -790,7 +791,7 @@ fn checksums_of_db_with_different_rows_are_discarded() {
     });
 
     first_disk.install(DB_PATH, &second_disk.contents(DB_PATH).unwrap());
-    assert!(matches!(open(&first_disk).checksum_state(), ChecksumState::Discarded { .. }));
+    assert_matches!(open(&first_disk).checksum_state(), ChecksumState::Discarded { .. });
 }
 
 /// Two different files written by upstream `etcdutl defrag` may have identical meta pages.
@@ -803,7 +804,7 @@ fn checksums_are_trusted_only_after_first_commit_by_mainstay() {
     assert_eq!(open(&disk).checksum_state(), &ChecksumState::Valid);
 
     disk.install(DB_PATH, &db_without_commits);
-    assert!(matches!(open(&disk).checksum_state(), ChecksumState::Discarded { .. }));
+    assert_matches!(open(&disk).checksum_state(), ChecksumState::Discarded { .. });
 }
 
 #[test]

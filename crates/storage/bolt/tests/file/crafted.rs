@@ -1,5 +1,7 @@
 //! Crafted files that no writer would produce. A check must terminate and report their problems.
 
+use std::assert_matches;
+
 use mainstay_bolt::page_file::PageFile;
 use mainstay_bolt::{Bolt, BoltReader, Error, ShrinkGoal, WriteBatch};
 use mainstay_env::Rng as _;
@@ -137,7 +139,7 @@ fn open_rejects_txid_close_to_overflow() {
     for txid in [u64::MAX, u64::MAX - 1] {
         let disk = disk_with_pages(txid, &[leaf_page(2, &[])]);
         let error = BoltReader::open(&disk, DB_PATH.as_ref()).err();
-        assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
+        assert_matches!(error, Some(Error::Damaged { .. }));
     }
 }
 

@@ -1,6 +1,7 @@
 //! A power cut before any disk operation leaves either the last acknowledged commit or the complete
 //! in-flight commit. An I/O error stops the writer, but a full disk does not.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 
 use mainstay_bolt::{Bolt, Error, ShrinkGoal};
@@ -168,7 +169,7 @@ fn commits_are_rejected_after_failed_write_or_sync() {
         disk.fail(call, nth);
         let batch = generator.next_batch(&mut model);
         let error = bolt.commit(batch).unwrap_err();
-        assert!(matches!(error, Error::Disk { .. }), "{error}");
+        assert_matches!(error, Error::Disk { .. });
         assert_eq!(
             read_all_rows(&bolt.reader()),
             previous_state,
@@ -176,7 +177,7 @@ fn commits_are_rejected_after_failed_write_or_sync() {
         );
 
         let error = bolt.commit(generator.next_batch(&mut model.clone())).unwrap_err();
-        assert!(matches!(error, Error::Stopped { .. }), "{error}");
+        assert_matches!(error, Error::Stopped { .. });
     }
 }
 

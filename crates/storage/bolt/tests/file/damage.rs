@@ -1,5 +1,7 @@
 //! Damaged files cause errors that identify the page, and never cause a panic.
 
+use std::assert_matches;
+
 use mainstay_bolt::{Bolt, BoltReader, Error, MetaFault, Result, WriteBatch};
 use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, SimRng};
@@ -162,5 +164,5 @@ fn open_succeeds_only_if_at_least_one_meta_page_is_valid() {
     disk.install(DB_PATH, &bytes[..bytes.len() / 2]);
     assert!(matches!(read_txid(&disk), Err(Error::Damaged { .. })), "truncated file");
     disk.install(DB_PATH, b"not a db");
-    assert!(matches!(read_txid(&disk), Err(Error::NotBolt { reason: MetaFault::Invalid, .. })));
+    assert_matches!(read_txid(&disk), Err(Error::NotBolt { reason: MetaFault::Invalid, .. }));
 }

@@ -1,6 +1,7 @@
 //! Random batches against a `BTreeMap`. All ways of reading return the written rows after every
 //! commit and every restart. Older snapshots do not change.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -291,7 +292,7 @@ fn open_fails_while_another_writer_holds_lock() {
     let disk = SimDisk::new(7);
     let bolt = open(&disk, 4096);
     let error = Bolt::open(&disk, DB_PATH.as_ref(), options(4096)).err().unwrap();
-    assert!(matches!(error, mainstay_bolt::Error::Locked { .. }), "{error}");
+    assert_matches!(error, mainstay_bolt::Error::Locked { .. });
 
     drop(bolt);
     drop(open(&disk, 4096));

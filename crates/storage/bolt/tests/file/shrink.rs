@@ -1,5 +1,6 @@
 //! Shrinking of a file in use, with snapshots and power cuts.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -461,7 +462,7 @@ fn shrink_aborts_with_error_on_damaged_leaf() {
 
     bolt.start_shrinking(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
     finish_shrinking(&mut bolt);
-    assert!(matches!(bolt.take_shrink_error(), Some(Error::Damaged { page: 200, .. })));
+    assert_matches!(bolt.take_shrink_error(), Some(Error::Damaged { page: 200, .. }));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Compatibility with upstream bbolt: each side opens, checks and modifies the other's files. These
 //! tests need `go` and the module `go.etcd.io/bbolt`.
 
+use std::assert_matches;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -171,9 +172,9 @@ fn upstream_nested_buckets_survive_commits_and_shrinking() {
 
     let mut batch = WriteBatch::new();
     batch.delete(b"outer", Bytes::from_static(b"inner"));
-    assert!(matches!(bolt.commit(batch), Err(Error::Incompatible { .. })));
+    assert_matches!(bolt.commit(batch), Err(Error::Incompatible { .. }));
     let compact_result = write_compacted(&bolt.reader(), &disk, "/small".as_ref(), options(4096));
-    assert!(matches!(compact_result, Err(Error::NestedBuckets { .. })));
+    assert_matches!(compact_result, Err(Error::NestedBuckets { .. }));
 
     let mut batch = WriteBatch::new();
     batch.delete_bucket(b"outer");

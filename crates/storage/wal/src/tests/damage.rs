@@ -1,6 +1,8 @@
 //! Tests that every kind of damage is detected and described, and that a torn tail is never
 //! mistaken for damage.
 
+use std::assert_matches;
+
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{Entry, HardState};
 
@@ -243,7 +245,7 @@ fn replay_keeps_complete_records_after_truncation_at_any_byte() {
         if end < log.initial_records_end() {
             // The first snapshot record is part of the head. Without it, the start of the log is
             // unknown.
-            assert!(matches!(result, Err(WalError::SnapshotMissing { .. })));
+            assert_matches!(result, Err(WalError::SnapshotMissing { .. }));
             continue;
         }
 

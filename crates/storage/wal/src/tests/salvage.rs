@@ -1,6 +1,8 @@
 //! Tests that salvaging a damaged log returns only entries that were actually written, and reports
 //! all others as lost.
 
+use std::assert_matches;
+
 use mainstay_env::Rng as _;
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{Entry, HardState};
@@ -420,5 +422,5 @@ fn salvage_fails_if_only_segment_has_damaged_header() {
     create_wal(&disk, segment_size_options(20_000)).close().unwrap();
     disk.flip_bit(last_segment_path(&disk), 38, 1);
     let error = SalvagedLog::open_with_lost_end(&shared_disk(&disk), wal_dir()).err();
-    assert!(matches!(error, Some(WalError::Corrupt { .. })), "{error:?}");
+    assert_matches!(error, Some(WalError::Corrupt { .. }));
 }

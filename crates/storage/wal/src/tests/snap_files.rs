@@ -1,5 +1,6 @@
 //! `.snap` files are saved atomically and loaded newest first, and damaged ones are renamed.
 
+use std::assert_matches;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -120,7 +121,7 @@ fn purge_removes_received_dbs_older_than_snapshot() {
 fn snap_file_save_rejects_empty_snapshot() {
     let (disk, _) = disk_with_snapshots(5);
     let error = snap::save(&disk, snap_dir(), &Snapshot::default()).unwrap_err();
-    assert!(matches!(error, WalError::Invalid(_)));
+    assert_matches!(error, WalError::Invalid(_));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests that command lines are accepted and rejected as they are by upstream's tools.
 
+use std::assert_matches;
 use std::os::unix::ffi::OsStrExt as _;
 
 use clap::CommandFactory as _;
@@ -168,7 +169,7 @@ fn help_is_returned_for_help_flag_or_missing_subcommand() {
         assert!(help.contains(expected_text), "{command_line}: {help}");
     }
 
-    assert!(matches!(parse::<EtcdutlArgs>(&split_args("defrag -h")), Err(ParseArgsError::Help(_))));
+    assert_matches!(parse::<EtcdutlArgs>(&split_args("defrag -h")), Err(ParseArgsError::Help(_)));
 }
 
 #[test]
@@ -208,7 +209,7 @@ fn non_utf8_args_are_accepted_only_as_keys_and_paths() {
         (non_utf8_arg, &[non_utf8_arg.to_owned()][..])
     );
 
-    assert!(matches!(parse::<EtcdctlArgs>(&build_args("get -w")), Err(ParseArgsError::Usage(_))));
+    assert_matches!(parse::<EtcdctlArgs>(&build_args("get -w")), Err(ParseArgsError::Usage(_)));
 }
 
 #[test]

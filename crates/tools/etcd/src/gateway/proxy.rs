@@ -1,7 +1,6 @@
 //! Accepts connections and copies their bytes to and from a member.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,11 +32,7 @@ struct TcpProxy {
 }
 
 /// Accepts connections and forwards each one to a member.
-pub(super) async fn run(
-    listener: TcpListener,
-    targets: Vec<Target>,
-    retry_delay: Duration,
-) -> Infallible {
+pub(super) async fn run(listener: TcpListener, targets: Vec<Target>, retry_delay: Duration) -> ! {
     let selector = RefCell::new(TargetSelector::new(targets));
     let proxy = Rc::new(TcpProxy { selector, rng: RefCell::default(), retry_delay });
     let permits = ConnectionPermits::new(max_client_connections());

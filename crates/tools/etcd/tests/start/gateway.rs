@@ -1,5 +1,6 @@
 //! Tests of `etcd gateway`: failover between members, and flag validation.
 
+use std::assert_matches;
 use std::net::TcpListener;
 
 use super::http::get;
@@ -47,7 +48,7 @@ fn gateway_skips_unreachable_endpoint_and_reactivates_it_later() {
     let mut socket = std::net::TcpStream::connect(url.trim_start_matches("http://"))
         .expect("the server is listening");
     let read_result = std::io::Read::read(&mut socket, &mut [0]);
-    assert!(matches!(read_result, Ok(0) | Err(_)), "{read_result:?}");
+    assert_matches!(read_result, Ok(0) | Err(_));
     gateway.stop();
 }
 

@@ -139,6 +139,8 @@ impl io::Write for UncachedWriter {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Covers unaligned write sizes, with and without direct I/O.
@@ -184,6 +186,6 @@ mod tests {
         std::fs::remove_file(&path).expect("remove the file");
 
         let kind = result.expect_err("reserving 1 EiB should fail").kind();
-        assert!(matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::FileTooLarge), "{kind}");
+        assert_matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::FileTooLarge);
     }
 }

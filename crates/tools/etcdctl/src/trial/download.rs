@@ -3,7 +3,6 @@
 //! While etcd sends a snapshot, it cannot reuse the pages that it frees, so its database grows
 //! toward the quota. A defragmentation also waits for the snapshot, and blocks all requests.
 
-use std::convert::Infallible;
 use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
@@ -105,7 +104,7 @@ async fn monitor_source(
     client: &Client,
     db_bytes: u64,
     growth_bytes_max: u64,
-) -> Result<Infallible, TrialError> {
+) -> Result<!, TrialError> {
     // A suspended process cannot cancel the download, and over TLS etcd ignores the deadline of a
     // blocked stream. So a timer, which each probe resets, kills this process if it is suspended.
     // The signal must be SIGKILL, the only one that terminates a suspended process.

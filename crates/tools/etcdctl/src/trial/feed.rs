@@ -10,7 +10,6 @@
 //! - Each new watch reports the cluster's revision, which reveals the lag. If the lag is too large,
 //!   the feed stops instead of catching up.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -219,7 +218,7 @@ impl FeedTask {
     }
 
     /// Continues after a failed watch, provided that only a few revisions were missed.
-    async fn resume(&mut self) -> Result<Infallible, WatchError> {
+    async fn resume(&mut self) -> Result<!, WatchError> {
         let start_time = Instant::now();
         let mut watch = self.open(0).await?;
         let lag_revisions = watch.creation_revision.saturating_sub(self.revision);
@@ -241,7 +240,7 @@ impl FeedTask {
     }
 
     /// Queues the events of `watch`, replacing the watch regularly before its deadline.
-    async fn receive_events(&mut self, mut watch: KeyspaceWatch) -> Result<Infallible, WatchError> {
+    async fn receive_events(&mut self, mut watch: KeyspaceWatch) -> Result<!, WatchError> {
         let mut replacement: Option<KeyspaceWatch> = None;
         loop {
             let renewal_time = Instant::now() + RENEW_INTERVAL;

@@ -1,6 +1,5 @@
 //! Limits the memory, disk space and CPU priority of a trial, which may share a host with etcd.
 
-use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -72,7 +71,7 @@ impl MemoryLimit {
 
     /// Runs until the trial exceeds this limit or the disk of `parent` is nearly full. The
     /// member's own memory budget cannot enforce the limit, as its key index grows with the data.
-    pub(super) async fn enforce(self, parent: &Path, trial_dir: &Path) -> Result<Infallible> {
+    pub(super) async fn enforce(self, parent: &Path, trial_dir: &Path) -> Result<!> {
         loop {
             self.check_disk_space(parent, 0)?;
 

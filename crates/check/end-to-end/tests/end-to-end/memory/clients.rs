@@ -1,7 +1,6 @@
 //! The clients of a workload. They return errors instead of panicking, because a member may
 //! refuse them or be killed.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -238,7 +237,7 @@ async fn renew_lease(client: &Client) -> anyhow::Result<()> {
     }
 }
 
-async fn repeat(mut step: impl AsyncFnMut() -> anyhow::Result<()>) -> anyhow::Result<Infallible> {
+async fn repeat(mut step: impl AsyncFnMut() -> anyhow::Result<()>) -> anyhow::Result<!> {
     loop {
         tokio::time::timeout(Duration::from_secs(LEASE_TTL_SECONDS as u64), step()).await??;
         tokio::time::sleep(LIGHT_CLIENT_INTERVAL).await;

@@ -3,7 +3,6 @@
 //! Unlike cgroup v1, version 2 counts socket buffers toward the limit. The member runs in the
 //! cgroup `pod/etcd`, as it would under Kubernetes.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
@@ -70,7 +69,7 @@ fn was_member_killed(machine: &VirtualMachine) -> bool {
 }
 
 /// Writes small values until a put fails.
-async fn run_light_client(endpoint: &str) -> anyhow::Result<Infallible> {
+async fn run_light_client(endpoint: &str) -> anyhow::Result<!> {
     let client = connect(endpoint).await;
     loop {
         client.kv().put(put_request("light".into(), 100, false)).await?;

@@ -1,5 +1,6 @@
 //! Tests for the Watch service, using an in-memory fake for the hub and the client.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -201,7 +202,7 @@ fn denied_watch_is_rejected_in_request_order() {
     assert!(poll_watch_service(&stream).is_pending());
     let hub = stream.0.borrow();
     assert_eq!(hub.sent_responses, []);
-    assert!(matches!(hub.commands[..], [WatchCommand::Create(_), WatchCommand::Refuse(_)]));
+    assert_matches!(hub.commands[..], [WatchCommand::Create(_), WatchCommand::Refuse(_)]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests for revoked certificates, on every listener and for every kind of connection.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
@@ -234,7 +235,7 @@ fn certificate_revocation_closes_existing_connections() {
             let mut body = response.into_body();
             while let Some(Ok(_)) = body.data().await {}
         }
-        assert!(matches!(idle_stream.read(&mut [0; 8]).await, Ok(0) | Err(_)));
+        assert_matches!(idle_stream.read(&mut [0; 8]).await, Ok(0) | Err(_));
 
         // The other client's connection and stream continue.
         let _: pb::StatusResponse = valid_client.call(STATUS, &pb::StatusRequest {}).await.ok();

@@ -1,6 +1,7 @@
 //! Startup tests. Many cut the power at every disk operation, and check that no acknowledged write
 //! is lost.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -299,7 +300,7 @@ fn force_new_cluster_rejects_db_ahead_of_log() {
         .err()
         .expect("the log is too short");
 
-    assert!(matches!(error, BootError::LogTruncated { .. }), "{error}");
+    assert_matches!(error, BootError::LogTruncated { .. });
     assert!(read_wal_files(&disk) == files_before, "the log was written to");
 }
 
@@ -364,7 +365,7 @@ fn boot_rejects_outdated_db_without_defragmenting_it() {
         .err()
         .expect("the database is too old");
 
-    assert!(matches!(error, BootError::DbOutdated { .. }), "{error}");
+    assert_matches!(error, BootError::DbOutdated { .. });
     assert!(disk.contents(options.db_path()) == Some(old_db), "the database was rewritten");
 }
 

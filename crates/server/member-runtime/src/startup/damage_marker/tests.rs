@@ -1,5 +1,7 @@
 //! Tests of the damage marker under power cuts, bit flips and a full disk.
 
+use std::assert_matches;
+
 use mainstay_env_sim::{CrashEffect, SimDisk};
 
 use super::*;
@@ -61,5 +63,5 @@ fn write_marker_on_full_disk_leaves_unreadable_marker() {
     disk.set_capacity(Some(0));
 
     write_marker(&disk, &path, &sample_damage()).expect("the write succeeds");
-    assert!(matches!(read_marker(&disk, &path), Ok(DamageMarker::Unreadable(_))));
+    assert_matches!(read_marker(&disk, &path), Ok(DamageMarker::Unreadable(_)));
 }

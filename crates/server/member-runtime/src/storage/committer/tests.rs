@@ -1,5 +1,6 @@
 //! Tests of the check that precedes a local snapshot.
 
+use std::assert_matches;
 use std::path::Path;
 
 use mainstay_backend::{BackendOptions, Batch};
@@ -35,5 +36,5 @@ fn snapshot_fails_after_older_database_is_installed() {
     new_backend(&disk, "/received", Index(6)).commit().unwrap();
     backend.replace_db(Path::new("/received"), &mut |_, _, _| {}).unwrap();
     let result = check_db_covers_snapshot(&backend, Index(7));
-    assert!(matches!(result, Err(CommitterError::Fatal { .. })), "{result:?}");
+    assert_matches!(result, Err(CommitterError::Fatal { .. }));
 }

@@ -6,6 +6,7 @@ pub(crate) mod harness;
 mod leadership_transfer;
 mod lease_checkpoints;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::block_on;
@@ -113,7 +114,7 @@ fn cluster_stays_consistent_through_member_add_promote_and_remove() {
         .expect("add request succeeds");
     assert_eq!(members.len(), 4);
     let duplicate_result = block_on(cluster.handle(leader_index).change_membership(&add_learner));
-    assert!(matches!(duplicate_result, Err(RequestError::Apply(_))), "{duplicate_result:?}");
+    assert_matches!(duplicate_result, Err(RequestError::Apply(_)));
 
     // Start the learner, and promote it once it has caught up.
     let bootstrap = Bootstrap::Join { cluster: cluster.id(), local_id: new_member.id, members };

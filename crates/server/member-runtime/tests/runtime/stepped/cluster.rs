@@ -3,6 +3,7 @@
 //! A [`Part`] is the work of one of a member's threads, such as the committer. Each step delivers
 //! the queued messages, and then runs every part of every member until it is idle.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -313,7 +314,7 @@ impl SteppedCluster {
                     self.transport.lock().handles.remove(id);
                     *process = None;
                 }
-                reason => assert!(matches!(reason, None | Some(StopReason::Removed)), "{reason:?}"),
+                reason => assert_matches!(reason, None | Some(StopReason::Removed)),
             }
         }
     }

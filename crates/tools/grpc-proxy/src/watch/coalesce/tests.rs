@@ -1,5 +1,6 @@
 //! Tests of the watch coalescer against simulated clients and a simulated cluster.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, VecDeque};
 
 use mainstay_proto::Message as _;
@@ -477,7 +478,7 @@ fn new_watcher_is_authorized_by_cluster_even_if_identical_watch_exists() {
         ..created_response
     });
     let responses = take_responses(&mut coalescer);
-    assert!(matches!(responses.as_slice(), [(2, response)] if response.head.canceled));
+    assert_matches!(responses.as_slice(), [(2, response)] if response.head.canceled);
 }
 
 #[test]

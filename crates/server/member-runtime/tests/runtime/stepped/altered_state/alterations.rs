@@ -1,5 +1,6 @@
 //! Random changes to a data directory that no checksum reveals.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -31,7 +32,7 @@ pub(super) fn alter_files(disk: &SimDisk, options: &RuntimeOptions, rng: &mut Si
     if rng.one_in(3)
         && let Err(error) = alter_log(disk, options, rng)
     {
-        assert!(matches!(error, WalError::Invalid(_)), "{error}");
+        assert_matches!(error, WalError::Invalid(_));
     }
 }
 
