@@ -24,6 +24,10 @@ use anyhow::{Context as _, bail};
 use crate::run::RunOptions;
 use crate::suites::{SUITES, Suite};
 
+// Cargo would warn that this dependency, which only selects features, is unused.
+#[cfg(test)]
+use workspace_hack as _;
+
 fn main() -> ExitCode {
     match run_selected_suites() {
         Ok(exit_code) => exit_code,

@@ -46,6 +46,9 @@ use mainstay_cli::etcdctl::{
 use mainstay_types::ETCD_VERSION;
 use output::print_line;
 use session::Session;
+// Cargo would warn that this dependency, which only selects features, is unused.
+#[cfg(test)]
+use workspace_hack as _;
 
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
