@@ -109,6 +109,8 @@ func callWithMatchingArguments(t *testing.T, function any, store *testStore) {
 		t.Context(),
 		t,
 		store,
+		store.client,
+		store.recorder,
 		store.codec,
 		store.transformer,
 		store.transformer.setFailing,
@@ -118,9 +120,13 @@ func callWithMatchingArguments(t *testing.T, function any, store *testStore) {
 		conformance.IncreaseRVFunc(store.advanceRevision),
 		// These optional hooks check which requests Kubernetes sends, not etcd's responses.
 		conformance.CallsValidation(nil),
-		(*conformance.KubernetesRecorder)(nil),
-		// Each boolean asks about the watch cache or size estimation, and the store has neither.
+		(*conformance.WatchRecorder)(nil),
+		// The store has no watch cache, which this would drive.
+		(func())(nil),
+		// Each boolean asks for an option such as the watch cache or size estimation.
 		false,
+		// The store adds no prefix to its keys.
+		"",
 	}
 
 	var arguments []reflect.Value

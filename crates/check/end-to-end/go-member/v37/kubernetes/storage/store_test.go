@@ -35,6 +35,7 @@ type testStore struct {
 
 	member          *cluster.Member
 	client          *clientv3.Client
+	recorder        *conformance.KubernetesRecorder
 	codec           runtime.Codec
 	transformer     *replaceableTransformer
 	compactionCount int64
@@ -45,6 +46,10 @@ func newTestStore(t *testing.T) *testStore {
 	client, err := kubernetes.New(member.ClientConfig())
 	require.NoError(t, err)
 	t.Cleanup(func() { client.Close() })
+
+	recorder := conformance.NewKubernetesRecorder(client.Kubernetes)
+	client.Kubernetes = recorder
+	client.KV = conformance.NewKVRecorder(client.KV, recorder)
 
 	// Without an interval, the compactor only watches for compactions.
 	compactor := etcd3.NewCompactor(client.Client, 0, clock.RealClock{}, nil)
@@ -66,6 +71,7 @@ func newTestStore(t *testing.T) *testStore {
 		codec,
 		func() runtime.Object { return &example.Pod{} },
 		func() runtime.Object { return &example.PodList{} },
+		conformance.PodReverseKeyFunc("/pods", true),
 		"/",
 		podPrefix,
 		resource,
@@ -81,6 +87,7 @@ func newTestStore(t *testing.T) *testStore {
 		Interface:   etcd3.NewStoreWithUnsafeCorruptObjectDeletion(store, resource),
 		member:      member,
 		client:      client.Client,
+		recorder:    recorder,
 		codec:       codec,
 		transformer: transformer,
 	}
@@ -89,6 +96,11 @@ func newTestStore(t *testing.T) *testStore {
 // UpdateTransformer implements conformance.InterfaceWithTransformerOverride.
 func (s *testStore) UpdateTransformer(modify conformance.TransformerModifier) func() {
 	return s.transformer.replace(modify(newPrefixTransformer()))
+}
+
+// UnderlyingStorage implements conformance.InterfaceWithPrefixTransformer.
+func (s *testStore) UnderlyingStorage() storage.Interface {
+	return s.Interface
 }
 
 // UpdatePrefixTransformer implements conformance.InterfaceWithPrefixTransformer.
