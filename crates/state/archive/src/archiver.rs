@@ -594,7 +594,7 @@ impl Archiver {
     fn compute_history_mark(&self, index: u64) -> Result<Option<HistoryMark>, ArchiveError> {
         // If no entry with a request ID is found, the writer ID remains as the digest. Only this
         // process can then recognize the fingerprint.
-        let digest = Bytes::copy_from_slice(&self.writer_id.to_be_bytes());
+        let digest = self.writer_id.to_be_bytes().to_vec();
         let mut mark = HistoryMark { index, digest, ..HistoryMark::default() };
 
         let mut next_index = index.saturating_sub(WITNESS_LOOKBACK).max(1);

@@ -1,7 +1,6 @@
 //! The contents of a log object (docs/formats/archive.md).
 
 use aws_lc_rs::digest::{SHA256, digest};
-use bytes::Bytes;
 use mainstay_apply::entry::{decode, without_credentials};
 use mainstay_apply::quota::Quota;
 use mainstay_proto::raftpb;
@@ -28,9 +27,10 @@ pub(crate) struct HistoryMark {
     /// Index of the last entry with a request ID, or 0 if none is known.
     #[prost(uint64, tag = "3")]
     pub(crate) witness: u64,
-    /// SHA-256 of the witness entry's data, with credentials removed.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub(crate) digest: Bytes,
+    /// SHA-256 of the witness entry's data, with credentials removed. A mark outlives its log
+    /// object, so this is a copy: a slice would keep the whole object in memory.
+    #[prost(bytes = "vec", tag = "4")]
+    pub(crate) digest: Vec<u8>,
 }
 
 impl HistoryMark {
@@ -46,7 +46,7 @@ impl HistoryMark {
         if let Some(witness) = entries.iter().rfind(has_request_id) {
             self.witness = witness.index.0;
             let data = without_credentials(witness.clone()).data;
-            self.digest = Bytes::copy_from_slice(digest(&SHA256, &data).as_ref());
+            self.digest = digest(&SHA256, &data).as_ref().to_vec();
         }
     }
 }
