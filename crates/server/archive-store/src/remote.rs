@@ -220,7 +220,7 @@ impl ArchiveStore for RemoteStore {
 
     fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         let mut read_next_chunk = || {
-            let mut chunk = Vec::new();
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES as usize);
             reader.take(CHUNK_BYTES).read_to_end(&mut chunk).map(|_| Bytes::from(chunk))
         };
         let mut chunk = read_next_chunk()?;
@@ -362,6 +362,8 @@ impl ObjectReader {
 impl Read for ObjectReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.chunk.is_empty() && self.offset < self.len {
+            // Even an empty slice would keep the previous chunk in memory.
+            self.chunk = Bytes::new();
             self.fetch_chunk(CHUNK_BYTES)?.map_err(io::Error::other)?;
         }
         (&mut self.chunk).reader().read(buffer)

@@ -154,9 +154,8 @@ impl ArchiveLink {
         let unix_ms = keeper.restorable_time_limit();
         *self.restorable_max.lock() = TimelinePoint { timeline_id, unix_ms };
 
-        if let Some(listing) = keeper.listing() {
+        if let Some(health) = keeper.listed_health() {
             let to_seconds = |millis: u64| (millis / 1000).cast_signed();
-            let health = listing.health();
             self.stats.base.set(to_seconds(health.newest_base));
             self.stats.oldest_base.set(to_seconds(health.oldest_base));
             self.stats.verified.set(to_seconds(health.verified_at));

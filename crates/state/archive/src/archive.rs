@@ -3,7 +3,7 @@
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::sync::Arc;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::{BufMut as _, Bytes};
 use mainstay_events::EventSink;
 use mainstay_types::limits::{
     ARCHIVE_MEMBER_READ_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX, RESTORE_CHUNK_BYTES,
@@ -11,9 +11,11 @@ use mainstay_types::limits::{
 use prost::Message as _;
 
 use crate::error::ArchiveError;
+use crate::listing::LogSegment;
 use crate::names::{self, BaseSnapshotName};
 use crate::object::{FORMAT_VERSION, LogObject};
-use crate::store::{ArchiveCipher, ArchiveStore, ArchiveStoreError, ListedObject};
+use crate::object_decoder::{EntryData, decode_message};
+use crate::store::{ArchiveCipher, ArchiveStore, ListedObject};
 
 /// The fastest zstd level. It compresses a Kubernetes cluster's log by a factor of about 12.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -48,8 +50,8 @@ impl Archive {
         }
     }
 
-    /// Limits the size of log objects to what a member with this request size limit can write, so
-    /// that a malicious object cannot exhaust the member's memory.
+    /// Limits the size of log objects to what a member with this request size limit can write. That
+    /// bounds the memory for merging or replaying a malicious object.
     #[must_use]
     pub fn with_request_size_limit(self, request_bytes_max: u64) -> Archive {
         Archive {
@@ -160,13 +162,40 @@ impl Archive {
         Err(ArchiveError::Overwrites)
     }
 
-    /// Downloads a log object or a merged object without decoding it.
-    pub(crate) fn download(&self, name: &str) -> Result<Bytes, ArchiveError> {
-        let reader = self.store.open(name).map_err(ArchiveError::store(name))?;
-        let bytes = read_bounded(reader, self.object_bytes_max)
-            .map_err(ArchiveStoreError::from)
-            .map_err(ArchiveError::store(name))?;
-        bytes.ok_or_else(|| ArchiveError::damaged(name, "it is too large"))
+    pub(crate) fn open(&self, name: &str) -> Result<Box<dyn Read>, ArchiveError> {
+        self.store.open(name).map_err(ArchiveError::store(name))
+    }
+
+    /// Builds a merged object by concatenating stored log objects, each prefixed with its length.
+    pub(crate) fn download_and_merge(
+        &self,
+        timeline: u32,
+        log_objects: &[LogSegment],
+    ) -> Result<Bytes, ArchiveError> {
+        const PREFIX_BYTES: usize = size_of::<u32>();
+
+        // A buffer that grows would need twice as much memory.
+        let listed_len = |segment: &LogSegment| {
+            PREFIX_BYTES + segment.metadata.bytes.min(self.object_bytes_max) as usize
+        };
+        let mut merged_bytes = Vec::with_capacity(log_objects.iter().map(listed_len).sum());
+
+        for segment in log_objects {
+            let name = names::object_name(timeline, names::LOG_DIR, &[segment.first]);
+            let prefix_offset = merged_bytes.len();
+            merged_bytes.put_u32(0);
+
+            let mut reader = self.open(&name)?.take(self.object_bytes_max);
+            let len = reader
+                .read_to_end(&mut merged_bytes)
+                .map_err(|error| ArchiveError::store(&name)(error.into()))?;
+            if reader.limit() == 0 {
+                return Err(ArchiveError::damaged(&name, "it is too large"));
+            }
+            let prefix = &mut merged_bytes[prefix_offset..][..PREFIX_BYTES];
+            prefix.copy_from_slice(&(len as u32).to_be_bytes());
+        }
+        Ok(merged_bytes.into())
     }
 
     /// Downloads the beginning of a base snapshot without decoding it.
@@ -206,9 +235,10 @@ impl Archive {
     pub(crate) fn decode(
         &self,
         name: &str,
-        stored_bytes: &[u8],
+        stored_bytes: &mut dyn Read,
+        entry_data: EntryData,
     ) -> Result<LogObject, ArchiveError> {
-        decode_log_object(&*self.cipher, name, stored_bytes, self.object_bytes_max)
+        read_log_object(&*self.cipher, name, stored_bytes, self.object_bytes_max, entry_data)
     }
 
     /// Writes a base snapshot: a label with its name, followed by the compressed output of
@@ -238,27 +268,15 @@ impl Archive {
         on_progress: &dyn Fn(u64),
         consume: &mut dyn FnMut(&[u8]) -> Result<(), ArchiveError>,
     ) -> Result<(), ArchiveError> {
-        let store_reader = self.store.open(name).map_err(ArchiveError::store(name))?;
-        let mut reader =
-            ProgressReader { inner: store_reader, bytes_read: 0, on_progress, store_error: None };
-
-        let result = self.decode_base_snapshot(timeline_id, name, Box::new(&mut reader)).and_then(
-            |mut snapshot| {
-                let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
-                let to_damage_error = |error| ArchiveError::damaged(name, error);
-                while let chunk_len @ 1.. = snapshot.read(&mut buffer).map_err(to_damage_error)? {
-                    consume(&buffer[..chunk_len])?;
-                }
-                Ok(())
-            },
-        );
-
-        // A failed download also makes decoding fail, but does not mean that the base snapshot is
-        // damaged.
-        match reader.store_error {
-            Some(error) => Err(ArchiveError::store(name)(error.into())),
-            None => result,
-        }
+        decode_download(name, &mut self.open(name)?, on_progress, |reader| {
+            let mut snapshot = self.decode_base_snapshot(timeline_id, name, Box::new(reader))?;
+            let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
+            let to_damage_error = |error| ArchiveError::damaged(name, error);
+            while let chunk_len @ 1.. = snapshot.read(&mut buffer).map_err(to_damage_error)? {
+                consume(&buffer[..chunk_len])?;
+            }
+            Ok(())
+        })
     }
 
     /// Downloads a base snapshot to verify its checksum, and discards the contents.
@@ -297,9 +315,28 @@ impl Archive {
     }
 }
 
+/// Runs `decode` on the download of the object `name`. `on_progress` receives the number of stored
+/// bytes read so far.
+pub(crate) fn decode_download<T>(
+    name: &str,
+    download: &mut dyn Read,
+    on_progress: &dyn Fn(u64),
+    decode: impl FnOnce(&mut dyn Read) -> Result<T, ArchiveError>,
+) -> Result<T, ArchiveError> {
+    let mut reader =
+        ProgressReader { inner: download, bytes_read: 0, on_progress, store_error: None };
+    let result = decode(&mut reader);
+
+    // A failed download also makes decoding fail, but does not mean that the object is damaged.
+    match reader.store_error {
+        Some(error) => Err(ArchiveError::store(name)(error.into())),
+        None => result,
+    }
+}
+
 /// Reports the progress of a download, and records whether the store itself failed.
 struct ProgressReader<'a> {
-    inner: Box<dyn Read>,
+    inner: &'a mut dyn Read,
     bytes_read: u64,
     on_progress: &'a dyn Fn(u64),
     store_error: Option<io::Error>,
@@ -307,12 +344,17 @@ struct ProgressReader<'a> {
 
 impl Read for ProgressReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if let Some(error) = &self.store_error {
+            return Err(error.kind().into());
+        }
+
         match self.inner.read(buffer) {
             Ok(len) => {
                 self.bytes_read += len as u64;
                 (self.on_progress)(self.bytes_read);
                 Ok(len)
             }
+            Err(error) if error.kind() == ErrorKind::Interrupted => Err(error),
             Err(error) => {
                 let kind = error.kind();
                 self.store_error = Some(error);
@@ -330,18 +372,29 @@ impl Read for ProgressReader<'_> {
 pub fn decode_log_object(
     cipher: &dyn ArchiveCipher,
     name: &str,
-    stored_bytes: &[u8],
+    mut stored_bytes: &[u8],
     object_bytes_max: u64,
+) -> Result<LogObject, ArchiveError> {
+    read_log_object(cipher, name, &mut stored_bytes, object_bytes_max, EntryData::Keep)
+}
+
+fn read_log_object(
+    cipher: &dyn ArchiveCipher,
+    name: &str,
+    stored_bytes: &mut dyn Read,
+    object_bytes_max: u64,
+    entry_data: EntryData,
 ) -> Result<LogObject, ArchiveError> {
     let damage_error = |reason: &dyn ToString| ArchiveError::damaged(name, reason.to_string());
 
-    let plaintext = decrypt(cipher, name, Box::new(stored_bytes))?;
-    let message = decompress(plaintext)
-        .and_then(|decoder| read_bounded(decoder, object_bytes_max))
-        .map_err(|error| damage_error(&error))?
-        .ok_or_else(|| damage_error(&"it unpacks to too many bytes"))?;
-    check_field_count(message.clone()).ok_or_else(|| damage_error(&"it is not a log object"))?;
-    let object = LogObject::decode(message).map_err(|error| damage_error(&error))?;
+    let mut stored_bytes = stored_bytes.take(object_bytes_max);
+    let plaintext = decrypt(cipher, name, Box::new(&mut stored_bytes))?;
+    let result = decompress(plaintext)
+        .and_then(|message| decode_message(BufReader::new(message), object_bytes_max, entry_data));
+    if stored_bytes.limit() == 0 {
+        return Err(damage_error(&"it is too large"));
+    }
+    let object = result.map_err(|error| damage_error(&error))?;
 
     if object.format != FORMAT_VERSION {
         return Err(damage_error(&format!("it has format {}: upgrade this binary", object.format)));
@@ -382,50 +435,4 @@ fn decompress<R: Read>(reader: R) -> io::Result<zstd::Decoder<'static, BufReader
     let mut decoder = zstd::Decoder::new(reader)?;
     decoder.window_log_max(WINDOW_LOG_MAX)?;
     Ok(decoder)
-}
-
-/// Reads to the end, or returns `None` if the input reaches the size limit.
-fn read_bounded(reader: impl Read, object_bytes_max: u64) -> io::Result<Option<Bytes>> {
-    let mut bytes = Vec::new();
-    reader.take(object_bytes_max).read_to_end(&mut bytes)?;
-    Ok(((bytes.len() as u64) < object_bytes_max).then(|| bytes.into()))
-}
-
-/// Returns `None` if a message is malformed or has more fields than an archiver would write. This
-/// bounds memory use, because an empty two-byte entry grows fortyfold when it is decoded.
-fn check_field_count(mut message: Bytes) -> Option<()> {
-    use prost::encoding::{DecodeContext, decode_key, skip_field};
-
-    for _ in 0..ARCHIVE_NAMES_MAX {
-        if message.is_empty() {
-            return Some(());
-        }
-        let (tag, wire_type) = decode_key(&mut message).ok()?;
-        skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;
-    }
-    None
-}
-
-/// Builds a merged object by concatenating stored log objects, each prefixed with its length.
-pub(crate) fn merge_objects(log_objects: &[Bytes]) -> Bytes {
-    let mut merged_bytes = Vec::new();
-    for log_object in log_objects {
-        merged_bytes.put_u32(log_object.len() as u32);
-        merged_bytes.put_slice(log_object);
-    }
-    merged_bytes.into()
-}
-
-/// Returns the log object at `position` in a merged object, or `None` if the merged object is
-/// truncated.
-pub(crate) fn extract_from_merged_object(mut merged_bytes: Bytes, position: u64) -> Option<Bytes> {
-    let mut take_next_object = || {
-        let len = merged_bytes.try_get_u32().ok()? as usize;
-        if len <= merged_bytes.len() { Some(merged_bytes.split_to(len)) } else { None }
-    };
-
-    for _ in 0..position {
-        take_next_object()?;
-    }
-    take_next_object()
 }

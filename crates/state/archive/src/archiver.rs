@@ -32,9 +32,11 @@ use mainstay_wal::convert::entry_to_pb;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::listing::{LogEnd, LogReader, TimelineListing, list_unmerged_after};
+use crate::listing::{LogEnd, TimelineListing, list_unmerged_after};
+use crate::log_reader::LogReader;
 use crate::names;
 use crate::object::{FORMAT_VERSION, HistoryMark, LogObject, TimelineCause};
+use crate::object_decoder::EntryData;
 use crate::source::{ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError};
 
 /// Interval at which an idle cluster writes an empty log object to advance its restorable time.
@@ -478,7 +480,7 @@ impl Archiver {
             if now - end.first_seen_at < MISSING_KEY_DELAY {
                 // Read the object again, to return an error that names the key if it is still
                 // missing.
-                LogReader::new(&self.archive, &listing).read(serial)?;
+                LogReader::new(&self.archive, &listing, EntryData::Discard).read(serial)?;
             }
         }
         Ok(())

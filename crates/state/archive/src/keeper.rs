@@ -25,12 +25,15 @@ use bytes::Bytes;
 use mainstay_env::{Clock, Disk};
 use mainstay_types::limits::{ARCHIVE_MERGED_BYTES, RESTORE_CHUNK_BYTES};
 
-use crate::archive::{Archive, merge_objects};
+use crate::archive::Archive;
 use crate::archiver::TimelinePosition;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
-use crate::listing::{LogReader, LogSegment, TimelineListing};
+use crate::health::ArchiveHealth;
+use crate::listing::{LogSegment, TimelineListing};
+use crate::log_reader::LogReader;
 use crate::names::{self, BaseSnapshotName, FailedVerification};
+use crate::object_decoder::EntryData;
 use crate::read_back::ReadBackChecker;
 use crate::replay::ReplayTarget;
 use crate::source::{ArchiveSettings, ArchiveSource, DatabaseImage};
@@ -83,6 +86,13 @@ struct MaintenancePass {
     timeline_id: u64,
     /// Monotonic start time. It is moved into the future to postpone the next pass.
     started_at: Duration,
+}
+
+/// What is kept of a listing between passes. The listing itself grows with the archive.
+#[derive(Clone, Copy)]
+struct ListingSummary {
+    has_base_snapshot: bool,
+    health: ArchiveHealth,
 }
 
 /// Delays the next base snapshot, so that a store that damages every upload is not flooded.
@@ -157,8 +167,8 @@ pub struct ArchiveKeeper {
     staging_path: PathBuf,
     staged_base: Option<StagedBaseSnapshot>,
     last_pass: Option<MaintenancePass>,
-    /// The objects of the timeline, as listed by the last maintenance pass.
-    listing: Option<TimelineListing>,
+    /// What the last maintenance pass listed, unless that failed.
+    listing_summary: Option<ListingSummary>,
     /// Whether this member was the archive's writer during the last maintenance pass.
     was_active: bool,
     /// The ID of the timeline that was last listed successfully.
@@ -201,7 +211,7 @@ impl ArchiveKeeper {
             staging_path,
             staged_base: None,
             last_pass: None,
-            listing: None,
+            listing_summary: None,
             was_active: false,
             listed_timeline_id: 0,
             listed_until: 0,
@@ -230,9 +240,10 @@ impl ArchiveKeeper {
         self.has_conflict
     }
 
-    /// Returns the objects of the timeline, as listed by the last maintenance pass.
-    pub fn listing(&self) -> Option<&TimelineListing> {
-        self.listing.as_ref()
+    /// Returns the times of base snapshots and verifications, as listed by the last maintenance
+    /// pass.
+    pub fn listed_health(&self) -> Option<ArchiveHealth> {
+        self.listing_summary.map(|summary| summary.health)
     }
 
     /// Performs the maintenance that is due, given the archiver's current position.
@@ -253,7 +264,7 @@ impl ArchiveKeeper {
     fn run_maintenance_pass(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
         let now = self.clock.now();
         let has_base_snapshot =
-            self.listing.as_ref().is_some_and(|listing| !listing.bases.is_empty());
+            self.listing_summary.is_some_and(|summary| summary.has_base_snapshot);
         let interval = if !has_base_snapshot {
             FIRST_BASE_INTERVAL
         } else if self.failed_read_back_count == 1 {
@@ -405,7 +416,7 @@ impl ArchiveKeeper {
         &mut self,
         position: &TimelinePosition,
     ) -> Result<TimelineListing, ArchiveError> {
-        self.listing = None;
+        self.listing_summary = None;
         let result =
             TimelineListing::read(&self.archive, position.timeline).and_then(|mut listing| {
                 listing.read_verifications(&self.archive)?;
@@ -421,7 +432,10 @@ impl ArchiveKeeper {
         // newest base snapshot forever, or would make the log appear to have a gap.
         listing.bases.retain(|(base, _)| !position.is_active || base.index <= position.mark.index);
         listing.truncate(position.serial);
-        self.listing = Some(listing.clone());
+        self.listing_summary = Some(ListingSummary {
+            has_base_snapshot: !listing.bases.is_empty(),
+            health: listing.health(),
+        });
         Ok(listing)
     }
 
@@ -594,14 +608,7 @@ impl ArchiveKeeper {
                         >= oldest.metadata.created_at.saturating_add(MERGED_SPAN_MS)
                     || next.first != newest.last + 1)
             {
-                let mut log_objects = Vec::new();
-                for segment in group {
-                    let name = names::object_name(listing.number, names::LOG_DIR, &[segment.first]);
-                    log_objects.push(self.archive.download(&name)?);
-                }
-                let merged_bytes = merge_objects(&log_objects);
-                drop(log_objects);
-
+                let merged_bytes = self.archive.download_and_merge(listing.number, group)?;
                 let name = names::object_name(
                     listing.number,
                     names::MERGED_DIR,
@@ -630,7 +637,9 @@ impl ArchiveKeeper {
             .list(&directory, "", DELETIONS_PER_PASS)
             .map_err(ArchiveError::store(&directory))?;
         let cutoff_ms = listing.last_written_at().saturating_sub(ORIGINAL_RETENTION_MS);
-        let mut reader = LogReader::new(&self.archive, listing);
+        let mut reader = LogReader::new(&self.archive, listing, EntryData::Discard);
+        // A reader that goes back downloads its merged object again, so comparing needs its own.
+        let mut comparer = LogReader::new(&self.archive, listing, EntryData::Discard);
         let mut result = Ok(());
 
         for object in oldest_objects {
@@ -640,12 +649,12 @@ impl ArchiveKeeper {
             else {
                 continue;
             };
-            match reader.read_merged(segment, serial) {
+            match reader.read_merged(segment.serials(), serial) {
                 Ok(_) => self.archive.delete(&format!("{directory}/{}", object.name))?,
                 // The copy cannot be decrypted if its key was retired, so compare the encrypted
                 // bytes.
                 Err(ArchiveError::Locked { .. })
-                    if reader.has_identical_merged_copy(segment, serial)? =>
+                    if comparer.has_identical_merged_copy(segment.serials(), serial)? =>
                 {
                     self.archive.delete(&format!("{directory}/{}", object.name))?
                 }

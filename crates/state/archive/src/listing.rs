@@ -1,15 +1,17 @@
-//! Lists the objects of a timeline, and reads its log objects.
+//! Lists the objects of a timeline.
 //!
 //! A log object is stored on its own at first, and is later copied into a merged object. A
 //! [`LogSegment`] describes either kind of stored object.
 
-use bytes::Bytes;
+use std::ops::RangeInclusive;
 
-use crate::archive::{Archive, extract_from_merged_object};
+use crate::archive::Archive;
 use crate::error::ArchiveError;
 use crate::health::ArchiveHealth;
+use crate::log_reader::LogReader;
 use crate::names::{self, BaseSnapshotName, FailedVerification, PassedVerification};
 use crate::object::LogObject;
+use crate::object_decoder::EntryData;
 use crate::store::ListedObject;
 
 /// A stored object that holds the log objects with serial numbers `first..=last`.
@@ -21,14 +23,19 @@ pub(crate) struct LogSegment {
 }
 
 impl LogSegment {
+    pub(crate) fn serials(&self) -> RangeInclusive<u64> {
+        self.first..=self.last
+    }
+
     pub(crate) fn contains(&self, serial: u64) -> bool {
-        (self.first..=self.last).contains(&serial)
+        self.serials().contains(&serial)
     }
 }
 
 /// The last log object of a timeline that can be read.
 pub(crate) struct LogEnd {
     pub(crate) serial: u64,
+    /// The object, without the data of its entries.
     pub(crate) object: LogObject,
     /// The error for the unreadable log objects that directly follow this one.
     pub(crate) damage: Option<ArchiveError>,
@@ -146,7 +153,7 @@ impl TimelineListing {
         serials.dedup();
         let Some(&serial) = serials.first() else { return Ok(None) };
 
-        let mut reader = LogReader::new(archive, self);
+        let mut reader = LogReader::new(archive, self, EntryData::Discard);
         let error = match reader.read(serial) {
             Err(error) if error.is_permanent() => error,
             result => {
@@ -284,94 +291,4 @@ pub(crate) fn list_unmerged_after(
         .into_iter()
         .filter_map(parse_segment)
         .collect())
-}
-
-/// Reads log objects by serial number, whether or not they have been merged.
-pub(crate) struct LogReader {
-    archive: Archive,
-    timeline: u32,
-    merged: Vec<LogSegment>,
-    /// The name and contents of the most recently downloaded merged object.
-    cached_object: Option<(String, Bytes)>,
-    /// Total stored size of the log objects read so far.
-    pub(crate) bytes_read: u64,
-}
-
-impl LogReader {
-    pub(crate) fn new(archive: &Archive, listing: &TimelineListing) -> LogReader {
-        LogReader {
-            archive: archive.clone(),
-            timeline: listing.number,
-            merged: listing.merged.clone(),
-            cached_object: None,
-            bytes_read: 0,
-        }
-    }
-
-    /// Reads a log object from its merged object, falling back to the original.
-    pub(crate) fn read(&mut self, serial: u64) -> Result<LogObject, ArchiveError> {
-        let name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
-        let Some(segment) = self.merged.iter().find(|segment| segment.contains(serial)).cloned()
-        else {
-            return self.read_original(&name);
-        };
-        match self.read_merged(&segment, serial) {
-            Err(error) if error.is_permanent() => self.read_original(&name).map_err(|_| error),
-            result => result,
-        }
-    }
-
-    fn read_original(&mut self, name: &str) -> Result<LogObject, ArchiveError> {
-        let stored_bytes = self.archive.download(name)?;
-        self.bytes_read += stored_bytes.len() as u64;
-        self.archive.decode(name, &stored_bytes)
-    }
-
-    /// Returns the stored bytes of a log object, and the name of the merged object containing it.
-    fn download_merged_copy(
-        &mut self,
-        segment: &LogSegment,
-        serial: u64,
-    ) -> Result<(Bytes, String), ArchiveError> {
-        let name =
-            names::object_name(self.timeline, names::MERGED_DIR, &[segment.first, segment.last]);
-        let merged_bytes = match &self.cached_object {
-            Some((cached_name, bytes)) if *cached_name == name => bytes.clone(),
-            _ => {
-                let bytes = self.archive.download(&name)?;
-                self.cached_object = Some((name.clone(), bytes.clone()));
-                bytes
-            }
-        };
-
-        let stored_bytes = extract_from_merged_object(merged_bytes, serial - segment.first)
-            .ok_or_else(|| ArchiveError::damaged(&name, "it is truncated"))?;
-        Ok((stored_bytes, name))
-    }
-
-    /// Returns whether a merged object contains an exact copy of the original log object.
-    pub(crate) fn has_identical_merged_copy(
-        &mut self,
-        segment: &LogSegment,
-        serial: u64,
-    ) -> Result<bool, ArchiveError> {
-        let original_name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
-        let (merged_copy, _) = self.download_merged_copy(segment, serial)?;
-        Ok(merged_copy == self.archive.download(&original_name)?)
-    }
-
-    pub(crate) fn read_merged(
-        &mut self,
-        segment: &LogSegment,
-        serial: u64,
-    ) -> Result<LogObject, ArchiveError> {
-        let (stored_bytes, merged_name) = self.download_merged_copy(segment, serial)?;
-        self.bytes_read += stored_bytes.len() as u64;
-
-        let original_name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
-        match self.archive.decode(&original_name, &stored_bytes) {
-            Err(error) if error.is_damage() => Err(ArchiveError::damaged(&merged_name, error)),
-            result => result,
-        }
-    }
 }

@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::listing::{LogReader, LogSegment, TimelineListing};
+use crate::listing::{LogSegment, TimelineListing};
+use crate::log_reader::LogReader;
 use crate::object::HistoryMark;
+use crate::object_decoder::EntryData;
 use crate::store::ListedObject;
 
 /// Average rate at which unchanged objects are reread. It is low because stores charge for
@@ -101,7 +103,7 @@ impl ReadBackChecker {
             self.record_intact(metadata, None);
         }
 
-        let mut reader = LogReader::new(archive, listing);
+        let mut reader = LogReader::new(archive, listing, EntryData::Discard);
         let mut previous_end: Option<(u64, HistoryMark)> = None;
         for segment in segments {
             let expected_start = previous_end

@@ -25,9 +25,11 @@ use crate::archive::Archive;
 use crate::disk_file::DiskFile;
 use crate::error::ArchiveError;
 use crate::format_time;
-use crate::listing::{LogReader, TimelineListing, list_unmerged_after};
+use crate::listing::{TimelineListing, list_unmerged_after};
+use crate::log_reader::LogReader;
 use crate::names::BaseSnapshotName;
-use crate::object::{LogObject, MachineOptions};
+use crate::object::{HistoryMark, LogObject, MachineOptions};
+use crate::object_decoder::EntryData;
 use crate::source::ArchiveCheckpoint;
 use crate::store::ListedObject;
 use crate::timeline::Timeline;
@@ -342,7 +344,7 @@ impl ArchiveReplay {
             disk: Arc::clone(disk),
             path: path.to_owned(),
             listing: listing.clone(),
-            reader: LogReader::new(archive, listing),
+            reader: LogReader::new(archive, listing, EntryData::Keep),
             cursor: ReplayCursor {
                 timeline: listing.number,
                 timeline_id: last_object.timeline_id,
@@ -388,7 +390,7 @@ impl ArchiveReplay {
             state_machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
-            reader: LogReader::new(archive, &listing),
+            reader: LogReader::new(archive, &listing, EntryData::Keep),
             listing,
             cursor,
             object: None,
@@ -418,7 +420,7 @@ impl ArchiveReplay {
 
     /// Switches to a more recent listing of the same timeline.
     pub(crate) fn set_listing(&mut self, archive: &Archive, listing: &TimelineListing) {
-        self.reader = LogReader::new(archive, listing);
+        self.reader = LogReader::new(archive, listing, EntryData::Keep);
         self.listing = listing.clone();
     }
 
@@ -474,8 +476,10 @@ impl ArchiveReplay {
                 return Ok(());
             }
 
+            // Free the entries before the next object is read.
+            drop(object.entries);
             self.cursor.serial += 1;
-            self.object = self.read_object(Some(&object))?;
+            self.object = self.read_object(Some(&object.end))?;
             if self.object.is_none() {
                 return self.check_target_covered(target);
             }
@@ -509,7 +513,7 @@ impl ArchiveReplay {
     /// Reads the log object at the cursor, or returns `None` at the end of the timeline.
     fn read_object(
         &mut self,
-        previous: Option<&LogObject>,
+        previous_end: Option<&HistoryMark>,
     ) -> Result<Option<LogObject>, ReplayError> {
         if self.listing.last_serial().is_none_or(|last_serial| self.cursor.serial > last_serial) {
             return Ok(None);
@@ -519,10 +523,10 @@ impl ArchiveReplay {
             self.reader.read(self.cursor.serial).map_err(|error| self.to_replay_error(error))?;
         (self.progress)(self.reader.bytes_read);
 
-        let is_contiguous = previous
-            .map_or(object.start.index <= self.checkpoint.index, |previous| {
-                previous.end == object.start
-            });
+        let is_contiguous = match previous_end {
+            Some(previous_end) => *previous_end == object.start,
+            None => object.start.index <= self.checkpoint.index,
+        };
         if object.timeline_id != self.cursor.timeline_id || !is_contiguous {
             let reason = "it does not continue the objects before it";
             return Err(self.to_replay_error(ArchiveError::damaged(&object.name, reason)));

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::listing::{LogReader, TimelineListing};
+use crate::listing::TimelineListing;
+use crate::log_reader::LogReader;
 use crate::names::{self, BaseSnapshotName};
 use crate::object::LogObject;
+use crate::object_decoder::EntryData;
 use crate::read_back::ReadBackChecker;
 use crate::replay::{ReplayError, ReplayTarget};
 use crate::store::ArchiveStoreError;
@@ -335,7 +337,8 @@ pub fn is_timeline_superseded(archive: &Archive, number: u32) -> Result<bool, Ar
     let listing = TimelineListing::read_log(archive, number)?;
     let has_stopped = match listing.last_serial() {
         Some(serial) => {
-            LogReader::new(archive, &listing).read(serial).is_ok_and(|object| object.is_stopping)
+            let mut reader = LogReader::new(archive, &listing, EntryData::Discard);
+            reader.read(serial).is_ok_and(|object| object.is_stopping)
         }
         None => false,
     };

@@ -11,7 +11,7 @@ mod heavy;
 mod history;
 mod link;
 mod parity;
-mod support;
+pub(crate) mod support;
 mod vm;
 mod workload;
 

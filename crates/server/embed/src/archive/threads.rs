@@ -19,7 +19,7 @@ use mainstay_archive::{
 };
 use mainstay_config::ArchiveConfig;
 use mainstay_env::{Clock, Disk};
-use mainstay_env_os::{OsClock, OsDisk, OsRng, contain_panic, threads};
+use mainstay_env_os::{OsClock, OsDisk, OsRng, contain_panic, heap, threads};
 use mainstay_member_runtime::{ArchiveLink, MemberHandle};
 
 use super::failures::{FailureReporter, RETRY_INTERVAL};
@@ -212,6 +212,7 @@ fn run_archiver(
             Some(false) if start.elapsed() < RETRY_INTERVAL => STEP_INTERVAL_MAX,
             Some(false) | None => RETRY_INTERVAL,
         };
+        heap::collect_if_requested();
         if stop_rx.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
             break;
         }

@@ -313,3 +313,32 @@ fn archive_stays_restorable_if_delayed_write_overwrites_log_object() {
     write_for_seconds(&mut sim, 20);
     assert!(can_restore_latest(&sim));
 }
+
+#[test]
+fn replay_downloads_merged_object_once_and_resumes_after_broken_download() {
+    let mut sim = ArchiveSimulation::new(1, 1, 168 * HOUR);
+    write_for_seconds(&mut sim, 400);
+    let merged_names = sim.object_names("/merged/");
+    assert_eq!(merged_names.len(), 1);
+    let timeline = sim.timelines().remove(0);
+    let base = timeline.listing.oldest_replayable_base().unwrap();
+    let mut replay = sim.replay(&timeline, ReplayTarget::Index(base.index)).unwrap();
+
+    // The first download breaks within the merged object, and the second one at an original.
+    for end_index in [base.index + 250, timeline.last_object.bound.index] {
+        let target = ReplayTarget::Index(end_index);
+        sim.store.lock().breaks_downloads = true;
+        let error = replay.run(target, &mut |_, _| {}).unwrap_err();
+        assert_matches!(error, ReplayError::Archive(error) if !error.is_permanent());
+
+        sim.store.lock().breaks_downloads = false;
+        replay.run(target, &mut |_, _| {}).unwrap();
+        assert_eq!(fingerprint(replay.state_machine()), sim.expected_states()[0][&end_index]);
+    }
+
+    sim.store.lock().downloads.clear();
+    sim.replay(&timeline, ReplayTarget::Latest).unwrap();
+    let mut downloads = sim.store.lock().downloads.clone();
+    downloads.retain(|name| name.contains("/merged/"));
+    assert_eq!(downloads, merged_names);
+}

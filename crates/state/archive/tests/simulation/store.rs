@@ -34,6 +34,10 @@ pub(crate) struct StoreState {
     pub(crate) truncates_bases: bool,
     /// Whether listings of base snapshots start over after the last one.
     pub(crate) lists_bases_twice: bool,
+    /// Whether downloads fail after the first half of the object.
+    pub(crate) breaks_downloads: bool,
+    /// The name of the object of each download so far.
+    pub(crate) downloads: Vec<String>,
     /// Writes that have timed out for their callers, but may still take effect.
     delayed_writes: Vec<(String, Bytes)>,
     clock: Arc<SimClock>,
@@ -41,6 +45,14 @@ pub(crate) struct StoreState {
 }
 
 pub(crate) struct SimStore(Mutex<StoreState>);
+
+struct BrokenConnection;
+
+impl Read for BrokenConnection {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::ErrorKind::ConnectionReset.into())
+    }
+}
 
 fn timeout_error() -> ArchiveStoreError {
     io::Error::from(io::ErrorKind::TimedOut).into()
@@ -58,6 +70,8 @@ impl SimStore {
             denied_pattern: None,
             truncates_bases: false,
             lists_bases_twice: false,
+            breaks_downloads: false,
+            downloads: Vec::new(),
             delayed_writes: Vec::new(),
             clock,
             rng,
@@ -152,6 +166,11 @@ impl ArchiveStore for SimStore {
         let object = self.run_request(|state| {
             state.objects.get(name).cloned().ok_or(ArchiveStoreError::Missing)
         })?;
+        self.lock().downloads.push(name.to_owned());
+        if self.lock().breaks_downloads {
+            let first_half = object.bytes.slice(..object.bytes.len() / 2);
+            return Ok(Box::new(Cursor::new(first_half).chain(BrokenConnection)));
+        }
         Ok(Box::new(Cursor::new(object.bytes)))
     }
 

@@ -9,6 +9,7 @@
 mod clusters;
 mod health;
 mod histories;
+mod memory;
 mod planted_links;
 mod releases;
 mod restore;

@@ -54,7 +54,7 @@ pub(super) fn peak_rss_mib(pid: u32) -> u64 {
 }
 
 /// Returns the peak RSS without the pages of the executable, which the kernel can reclaim.
-pub(super) fn peak_anonymous_mib(pid: u32) -> u64 {
+pub(crate) fn peak_anonymous_mib(pid: u32) -> u64 {
     peak_rss_mib(pid) - read_status_mib(pid, "RssFile:").expect("the member is running")
 }
 
