@@ -411,11 +411,6 @@ fn encode_without_value(key: &[u8], put: KeyChange) -> Bytes {
     })
 }
 
-/// Returns a copy of a small value, which would otherwise keep its whole page in memory.
-pub(crate) fn detach_from_page(value: Bytes) -> Bytes {
-    if value.len() < 2_048 { Bytes::copy_from_slice(&value) } else { value }
-}
-
 /// Returns whether `predicate` holds for every key in the range, or `None` if it has no keys.
 pub(crate) fn all_match(
     source: &impl RangeSource,

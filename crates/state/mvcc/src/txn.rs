@@ -128,7 +128,7 @@ impl<'s> WriteTxn<'s> {
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
         self.increment_read_count();
         let Some(state) = self.store.index.get(key) else { return Ok(None) };
-        let row = range::detach_from_page(self.value(state.mod_revision)?);
+        let row = self.value(state.mod_revision)?;
         decode_row(state.mod_revision, row).map(Some)
     }
 
@@ -227,7 +227,7 @@ impl<'s> WriteTxn<'s> {
 
         let mut prev_kvs = Vec::with_capacity(prev_revisions.len());
         for revision in prev_revisions {
-            prev_kvs.push(decode_row(revision, range::detach_from_page(self.value(revision)?))?);
+            prev_kvs.push(decode_row(revision, self.value(revision)?)?);
         }
         Ok(prev_kvs)
     }

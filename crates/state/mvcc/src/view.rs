@@ -93,7 +93,7 @@ impl View {
             return Ok(None);
         }
         let Some(state) = self.index.get_at(key, revision) else { return Ok(None) };
-        self.value(state.mod_revision).map(range::detach_from_page).map(Some)
+        self.value(state.mod_revision).map(Some)
     }
 
     /// Returns the key index. Unlike a view, a clone of the index pins no database pages.

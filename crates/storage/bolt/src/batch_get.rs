@@ -188,9 +188,8 @@ fn search_leaf<K: AsRef<[u8]>>(page: &Page, keys: &[K], values: &mut [Option<Byt
         }
     }
 
-    // A value keeps its whole leaf in memory, which may be mostly large values of other keys.
     let value_bytes: usize = values.iter().flatten().map(Bytes::len).sum();
-    if value_bytes < page.size_bytes() / 4 {
+    if !page.is_worth_sharing(value_bytes) {
         for value in values.iter_mut().flatten() {
             *value = Bytes::copy_from_slice(value);
         }

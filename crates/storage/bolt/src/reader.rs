@@ -320,7 +320,11 @@ pub(crate) fn find_element(
             }
             NodeKind::Leaf => {
                 let Ok(i) = view.search(key) else { return Ok(None) };
-                return Ok(Some(FoundElement { flags: view.flags(i), value: page.value(i) }));
+                let mut value = page.value(i);
+                if !page.is_worth_sharing(value.len()) {
+                    value = Bytes::copy_from_slice(&value);
+                }
+                return Ok(Some(FoundElement { flags: view.flags(i), value }));
             }
         }
     }

@@ -313,3 +313,18 @@ fn batch_get_detaches_small_values_from_large_leaf() {
     let values = bolt.reader().bucket(b"b").unwrap().unwrap().get_many(&["a", "b"]).unwrap();
     assert!(values.into_iter().all(|value| value.unwrap().is_unique()));
 }
+
+#[test]
+fn get_detaches_small_value_from_its_leaf() {
+    let mut bolt = open(&SimDisk::new(1), 4096);
+    let mut batch = WriteBatch::new();
+    batch.create_bucket(b"b");
+    for (key, value_len) in [("a", 100), ("b", 3_000)] {
+        batch.put(b"b", key.into(), vec![0; value_len].into());
+    }
+    bolt.commit(batch).unwrap();
+
+    let value = bolt.reader().get(b"b", b"a").unwrap().unwrap();
+    let buffer = value.try_into_mut().expect("the buffer is not shared");
+    assert_eq!(buffer.capacity(), 100);
+}
