@@ -76,15 +76,26 @@ impl ChunkQueue {
         }
 
         self.flush_tail();
-        self.length -= count;
+        let Some(first_chunk) = self.chunks.front_mut().filter(|chunk| chunk.len() >= count) else {
+            return self.take_copy(count);
+        };
 
-        let Some(first_chunk) = self.chunks.front_mut() else { return Some(Bytes::new()) };
-        if first_chunk.len() > count {
-            return Some(first_chunk.split_to(count));
+        let bytes = first_chunk.split_to(count);
+        if first_chunk.is_empty() {
+            self.chunks.pop_front();
         }
-        if first_chunk.len() == count {
-            return self.chunks.pop_front();
+        self.length -= count;
+        Some(bytes)
+    }
+
+    /// Like [`ChunkQueue::take`], but the result does not keep the rest of its chunk in memory.
+    pub fn take_copy(&mut self, count: usize) -> Option<Bytes> {
+        if self.length < count {
+            return None;
         }
+
+        self.flush_tail();
+        self.length -= count;
 
         let mut buffer = BytesMut::with_capacity(count);
         while buffer.len() < count {

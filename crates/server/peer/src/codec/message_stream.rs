@@ -55,7 +55,8 @@ impl MessageStreamDecoder {
         };
 
         self.pending_len = Some(length);
-        let Some(bytes) = input.take(length) else { return Ok(None) };
+        // A forwarded proposal stays in the log long after the other messages in its chunk.
+        let Some(bytes) = input.take_copy(length) else { return Ok(None) };
         self.pending_len = None;
 
         let message = decode_message(bytes)?;

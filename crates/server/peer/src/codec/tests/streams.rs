@@ -324,3 +324,21 @@ fn decode_rejects_input_with_mostly_unknown_fields() {
         [&[0x62, 0x80, 0x80, 0x40][..], &vec![0; 1 << 20], &[0x62, 1, 1]].concat();
     assert!(decode_message(duplicate_context.into()).is_err());
 }
+
+#[test]
+fn forwarded_proposal_does_not_keep_other_messages_in_memory() {
+    let entries = vec![entry(0, 0, "put")];
+    let proposal = Message { kind: MessageKind::Prop, entries, ..Message::default() };
+    let mut stream = BytesMut::new();
+    encode_stream_message(&proposal, &mut stream);
+    encode_stream_heartbeat(&mut stream);
+    let chunk = stream.freeze();
+
+    let mut input = ChunkQueue::default();
+    input.push(chunk.clone());
+    let item = MessageStreamDecoder::new(1 << 20).decode(&mut input).unwrap();
+    drop(input);
+
+    assert_eq!(item, Some(PeerStreamItem::Message(proposal)));
+    assert!(chunk.is_unique());
+}
