@@ -63,7 +63,11 @@ impl ObjectSplitter {
             let whitespace_len = self.buffer.iter().take_while(is_whitespace).count();
             self.buffer.advance(whitespace_len);
             match self.buffer.first() {
-                None => return NextObject::Incomplete { has_started: false },
+                None => {
+                    // The stream may stay idle for days, and the buffer may have held megabytes.
+                    self.buffer = BytesMut::new();
+                    return NextObject::Incomplete { has_started: false };
+                }
                 Some(b'{') => {}
                 Some(_) => return NextObject::NotAnObject,
             }

@@ -439,3 +439,12 @@ fn object_splitter_reassembles_large_objects_from_chunks() {
         assert_eq!(splitter.buffered_bytes(), 0);
     }
 }
+
+#[test]
+fn idle_splitter_does_not_keep_last_object_in_memory() {
+    let mut splitter = ObjectSplitter::default();
+    splitter.push_chunk(b"{}\n");
+    let NextObject::Object(object) = splitter.next_object() else { panic!("no object") };
+    assert_eq!(splitter.next_object(), NextObject::Incomplete { has_started: false });
+    assert!(object.is_unique());
+}

@@ -183,8 +183,12 @@ impl RpcCall {
     pub(crate) fn retain_request(&self, request: Bytes) -> Result<Bytes, Status> {
         let is_long_lived = self.method.kind != RpcKind::Unary
             || matches!(self.method.rpc, Rpc::Lock | Rpc::Campaign);
-        if !is_long_lived || request.len() <= SMALL_MESSAGE_BYTES_MAX {
+        if !is_long_lived {
             return Ok(request);
+        }
+        if request.len() <= SMALL_MESSAGE_BYTES_MAX {
+            // A slice would keep the connection's whole read buffer in memory.
+            return Ok(Bytes::copy_from_slice(&request));
         }
 
         let memory_budget = self.client.memory_budget();

@@ -519,6 +519,17 @@ fn exhausted_request_memory_pauses_heavy_client_but_not_light_client() {
     });
 }
 
+#[test]
+fn small_request_of_long_lived_call_does_not_keep_read_buffer_in_memory() {
+    use crate::api::{ClientConn, Protocol, RpcCall};
+
+    let client = std::rc::Rc::new(ClientConn::default());
+    let call = RpcCall::new(Rpc::Lock.method(), http::HeaderMap::new(), &client, Protocol::Grpc);
+    let read_buffer = bytes::Bytes::from(vec![0; 32 << 10]);
+    let _request = call.retain_request(read_buffer.slice(..10)).unwrap();
+    assert!(read_buffer.is_unique());
+}
+
 /// The memory is charged to `MemoryAccount::Calls` instead of `MemoryAccount::Requests`.
 #[test]
 fn requests_of_long_lived_calls_use_separate_memory_account() {
