@@ -279,14 +279,7 @@ impl ArchiveReplay {
     ) -> Result<ArchiveReplay, ReplayError> {
         let listing = &timeline.listing;
         let mut warnings = Vec::new();
-        let is_trusted = |base: &BaseSnapshotName| {
-            listing.trusted_snapshot_serial().is_none_or(|serial| base.serial <= serial)
-        };
-        for listed_base in listing.bases.iter().rev() {
-            let (base, _) = listed_base;
-            if !target.is_reachable_from(base) || !is_trusted(base) {
-                continue;
-            }
+        for listed_base in candidate_bases(listing, target) {
             match ArchiveReplay::from_base_snapshot(
                 archive,
                 timeline,
@@ -315,6 +308,19 @@ impl ArchiveReplay {
     pub(crate) fn from_base_snapshot(
         archive: &Archive,
         timeline: &Timeline,
+        listed_base: &(BaseSnapshotName, ListedObject),
+        disk: &Arc<dyn Disk>,
+        path: &Path,
+        progress: &ReplayProgress,
+    ) -> Result<ArchiveReplay, ReplayError> {
+        download_base_snapshot(archive, timeline, listed_base, &**disk, path, progress)?;
+        ArchiveReplay::from_download(archive, timeline, listed_base, disk, path, progress)
+    }
+
+    /// Loads the database that [`download_base_snapshot`] has written to `path`.
+    pub(crate) fn from_download(
+        archive: &Archive,
+        timeline: &Timeline,
         (base, metadata): &(BaseSnapshotName, ListedObject),
         disk: &Arc<dyn Disk>,
         path: &Path,
@@ -327,15 +333,6 @@ impl ArchiveReplay {
         let snapshot_bytes = metadata.bytes;
         let progress = Arc::clone(progress);
         let total_bytes = snapshot_bytes.saturating_add(listing.log_bytes_from(base.serial));
-        let report_progress = |bytes| progress(bytes, total_bytes);
-        download_base_snapshot(
-            archive,
-            last_object.timeline_id,
-            &name,
-            &**disk,
-            path,
-            &report_progress,
-        )?;
 
         let state_machine = open_base_snapshot(&name, *base, disk, path, last_object.options)?;
         let revision = state_machine.view().revision();
@@ -680,22 +677,43 @@ impl ArchiveReplay {
     }
 }
 
-/// Downloads a base snapshot, and writes its decoded contents to `path`.
-fn download_base_snapshot(
-    archive: &Archive,
-    timeline_id: u64,
-    name: &str,
-    disk: &dyn Disk,
-    path: &Path,
-    progress: &dyn Fn(u64),
-) -> Result<(), ArchiveError> {
-    let mut file = DiskFile::overwrite(disk, path).map_err(ArchiveError::disk(path))?;
-    archive.read_base_snapshot(timeline_id, name, progress, &mut |chunk| {
-        file.write_all(chunk).map_err(ArchiveError::disk(path))
+/// Returns the trusted base snapshots from which a replay can reach `target`, newest first.
+pub(crate) fn candidate_bases(
+    listing: &TimelineListing,
+    target: ReplayTarget,
+) -> impl Iterator<Item = &(BaseSnapshotName, ListedObject)> {
+    let trusted_serial = listing.trusted_snapshot_serial();
+    listing.bases.iter().rev().filter(move |(base, _)| {
+        target.is_reachable_from(base) && trusted_serial.is_none_or(|serial| base.serial <= serial)
     })
 }
 
-/// Verifies a downloaded base snapshot, and opens it as a database.
+/// Downloads and verifies a base snapshot, and writes its database to `path`.
+pub(crate) fn download_base_snapshot(
+    archive: &Archive,
+    timeline: &Timeline,
+    (base, metadata): &(BaseSnapshotName, ListedObject),
+    disk: &dyn Disk,
+    path: &Path,
+    progress: &ReplayProgress,
+) -> Result<(), ArchiveError> {
+    let name = base.object_name(timeline.listing.number);
+    let timeline_id = timeline.last_object.timeline_id;
+    let total_bytes = metadata.bytes.saturating_add(timeline.listing.log_bytes_from(base.serial));
+    let report_progress = |bytes| progress(bytes, total_bytes);
+
+    let mut file = DiskFile::overwrite(disk, path).map_err(ArchiveError::disk(path))?;
+    archive.read_base_snapshot(timeline_id, &name, &report_progress, &mut |chunk| {
+        file.write_all(chunk).map_err(ArchiveError::disk(path))
+    })?;
+    drop(file);
+
+    mainstay_snapshot_file::into_db(disk, path)
+        .map_err(|error| ArchiveError::damaged(&name, error))?;
+    Ok(())
+}
+
+/// Opens the database of a base snapshot, and checks that it matches the snapshot's name.
 fn open_base_snapshot(
     name: &str,
     base: BaseSnapshotName,
@@ -703,9 +721,6 @@ fn open_base_snapshot(
     path: &Path,
     options: MachineOptions,
 ) -> Result<StateMachine, ArchiveError> {
-    mainstay_snapshot_file::into_db(&**disk, path)
-        .map_err(|error| ArchiveError::damaged(name, error))?;
-
     let open_options = BackendOptions { no_sync: true, checksums: None };
     let state_machine = StateMachine::open(Arc::clone(disk), path, open_options, options.into())
         .map_err(|error| ArchiveError::damaged(name, error))?;

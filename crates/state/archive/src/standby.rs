@@ -13,7 +13,10 @@ use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
 use crate::listing::TimelineListing;
 use crate::object::TimelineCause;
-use crate::replay::{ArchiveReplay, ReplayCursor, ReplayError, ReplayProgress, ReplayTarget};
+use crate::replay::{
+    ArchiveReplay, ReplayCursor, ReplayError, ReplayProgress, ReplayTarget, candidate_bases,
+    download_base_snapshot,
+};
 use crate::timeline::{Timeline, choose_newest_timeline};
 
 /// Interval between scans of all timelines.
@@ -230,22 +233,16 @@ impl Standby {
         let cursor_path = self.directory.join(CURSOR_FILE);
         let disk = Arc::clone(&self.disk);
 
-        let ignore_progress: ReplayProgress = Arc::new(|_, _| {});
-        let mut replay = ArchiveReplay::start(
-            &self.archive,
-            timeline,
-            ReplayTarget::Latest,
-            &disk,
-            &new_db_path,
-            &ignore_progress,
-        )?;
-        // Fail if the replay fell back to an older base snapshot, which would take the standby back
-        // in time.
-        if let Some(damage) = replay.warnings.pop().filter(|_| self.replay.is_some()) {
-            return Err(damage.into());
-        }
-        let cursor = replay.cursor();
-        replay.close()?;
+        let had_database = self.replay.is_some();
+        let cursor = match self.build_database(timeline, &new_db_path) {
+            Ok(cursor) => cursor,
+            Err(error) => {
+                if had_database && self.replay.is_none() {
+                    self.resume()?;
+                }
+                return Err(error);
+            }
+        };
 
         // Remove the old cursor first, so that a crash cannot pair it with the new database.
         let replace_database = || {
@@ -255,14 +252,44 @@ impl Standby {
             disk.rename(&new_db_path, &db_path)?;
             disk.sync_dir(&self.directory)
         };
-        self.replay = None;
-        self.damage = None;
-        self.is_stuck = false;
         replace_database().map_err(ArchiveError::disk(&db_path))?;
 
         self.save_cursor(cursor)?;
         tracing::info!(timeline = cursor.timeline, "the standby has loaded a base");
         self.resume()
+    }
+
+    /// Writes the newest base snapshot of a timeline to `path`, and returns its cursor. Closes the
+    /// current database once the download is known to be intact.
+    fn build_database(
+        &mut self,
+        timeline: &Timeline,
+        path: &Path,
+    ) -> Result<ReplayCursor, ReplayError> {
+        let archive = &self.archive;
+        let disk = &self.disk;
+        let target = ReplayTarget::Latest;
+        let ignore_progress: ReplayProgress = Arc::new(|_, _| {});
+
+        let replay = if self.replay.is_none() {
+            ArchiveReplay::start(archive, timeline, target, disk, path, &ignore_progress)?
+        } else {
+            // Falling back to an older base snapshot would take the standby back in time.
+            let Some(base) = candidate_bases(&timeline.listing, target).next() else {
+                return Err(ReplayError::NotCovered(target, vec![timeline.describe()]));
+            };
+            download_base_snapshot(archive, timeline, base, &**disk, path, &ignore_progress)?;
+
+            // The memory that suffices for a member may not hold two key indexes.
+            self.replay = None;
+            self.damage = None;
+            self.is_stuck = false;
+            ArchiveReplay::from_download(archive, timeline, base, disk, path, &ignore_progress)?
+        };
+
+        let cursor = replay.cursor();
+        replay.close()?;
+        Ok(cursor)
     }
 
     fn save_cursor(&self, cursor: ReplayCursor) -> Result<(), ArchiveError> {

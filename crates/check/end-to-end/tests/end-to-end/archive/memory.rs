@@ -1,4 +1,4 @@
-//! Tests that the memory for reading an archive does not depend on what its objects unpack to.
+//! Tests of the memory that members and standbys need to read an archive.
 
 use mainstay_proto::{Message as _, raftpb};
 
@@ -14,12 +14,24 @@ fn list_log_objects(fixture: &ArchiveFixture) -> Vec<PathBuf> {
     list_files(&fixture.path("store/00000001/log"))
 }
 
-/// Starts a member, and checks the memory that it has needed by the time it logs `message`.
-fn assert_small_peak_until_log(spec: &LaunchSpec, message: &str) {
+/// Starts a member, and returns the memory that it has needed by the time it logs `message`.
+fn peak_mib_until_log(spec: &LaunchSpec, message: &str) -> u64 {
     let process = EtcdProcess::spawn(spec.command());
     process.wait_for_log(message);
-    let peak_mib = peak_anonymous_mib(process.pid());
-    assert!(peak_mib <= PEAK_MIB_MAX, "{peak_mib} MiB");
+    peak_anonymous_mib(process.pid())
+}
+
+/// Stops a member, removes a recent log object, and has the member write a base after that gap.
+fn force_new_base(fixture: &ArchiveFixture, spec: &LaunchSpec, member: StandaloneMember) {
+    for _ in 0..3 {
+        wait_until_restorable(&member);
+    }
+    member.stop();
+
+    let log_objects = list_log_objects(fixture);
+    fs::remove_file(&log_objects[log_objects.len() - 2]).unwrap();
+    let process = EtcdProcess::spawn(spec.command());
+    process.wait_for_log("uploaded a base of the archive");
 }
 
 /// Encodes an entry as a field of a log object.
@@ -45,7 +57,8 @@ fn reading_back_compressible_log_needs_little_memory() {
     // A starting member reads the log back in order, and then reports this damage near its end.
     let log_objects = list_log_objects(&fixture);
     fs::write(&log_objects[log_objects.len() - 2], "damaged").unwrap();
-    assert_small_peak_until_log(&spec, "the archive has a damaged object");
+    let peak_mib = peak_mib_until_log(&spec, "the archive has a damaged object");
+    assert!(peak_mib <= PEAK_MIB_MAX, "{peak_mib} MiB");
 }
 
 #[test]
@@ -67,5 +80,30 @@ fn malicious_log_objects_need_little_memory() {
     for (serial, bytes) in (first_serial..).zip(planted_objects) {
         fs::write(fixture.path(&format!("store/00000001/log/{serial:020}")), bytes).unwrap();
     }
-    assert_small_peak_until_log(&spec, "this member cannot continue a timeline");
+    let peak_mib = peak_mib_until_log(&spec, "this member cannot continue a timeline");
+    assert!(peak_mib <= PEAK_MIB_MAX, "{peak_mib} MiB");
+}
+
+#[test]
+fn standby_that_replaces_its_database_holds_one_key_index() {
+    const INDEX_MIB: u64 = 48;
+
+    let fixture = ArchiveFixture::new();
+    let spec = fixture.member_spec("m").flag("--snapshot-count=2");
+    let member = spec.run();
+    for number in 0..INDEX_MIB * 4 {
+        // In base64, this is a key of 256 KiB.
+        let key = format!("{number:04}{}", "kkkk".repeat((256 << 10) / 3));
+        put_sized_value(&member.endpoint(), &key, 3);
+    }
+    force_new_base(&fixture, &spec, member);
+
+    let standby_spec = fixture.member_spec("standby").flag("--archive-follow");
+    let first_peak_mib = peak_mib_until_log(&standby_spec, "the standby has loaded a base");
+    force_new_base(&fixture, &spec, spec.run());
+    let second_peak_mib = peak_mib_until_log(&standby_spec, "the standby has loaded a base");
+    assert!(
+        second_peak_mib < first_peak_mib + INDEX_MIB / 2,
+        "{second_peak_mib} MiB to replace a database, and {first_peak_mib} MiB to load the first"
+    );
 }
