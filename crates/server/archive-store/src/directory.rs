@@ -48,6 +48,7 @@ impl ArchiveStore for DirectoryStore {
     fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         // Uploads are rare, so this is a cheap place to remove files left over from crashes.
         for entry in read_dir_entries(&self.root)? {
+            let entry = entry?;
             let modified_at = entry.metadata().and_then(|metadata| metadata.modified());
             let age = modified_at.ok().and_then(|time| time.elapsed().ok());
             let is_unfinished =
@@ -76,14 +77,16 @@ impl ArchiveStore for DirectoryStore {
         start_after: &str,
         limit: usize,
     ) -> Result<Vec<ListedObject>, ArchiveStoreError> {
-        let mut names: Vec<String> = read_dir_entries(&self.root.join(directory))?
-            .filter_map(|entry| entry.file_name().into_string().ok())
-            .filter(|name| name.as_str() > start_after)
-            .collect();
+        let mut names = Vec::new();
+        for entry in read_dir_entries(&self.root.join(directory))? {
+            let name = entry?.file_name().into_string().ok();
+            names.extend(name.filter(|name| name.as_str() > start_after));
+        }
         names.sort_unstable();
+        names.truncate(limit);
 
-        let mut objects = Vec::new();
-        for name in names.into_iter().take(limit) {
+        let mut objects = Vec::with_capacity(names.len());
+        for name in names {
             let metadata = match fs::metadata(self.root.join(directory).join(&name)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Ok(metadata) if !metadata.is_file() => continue,
@@ -100,7 +103,8 @@ impl ArchiveStore for DirectoryStore {
     }
 
     fn directories(&self) -> Result<Vec<String>, ArchiveStoreError> {
-        let directories = read_dir_entries(&self.root)?.filter(|entry| entry.path().is_dir());
+        let entries: Vec<_> = read_dir_entries(&self.root)?.collect::<io::Result<_>>()?;
+        let directories = entries.into_iter().filter(|entry| entry.path().is_dir());
         Ok(directories.filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 
@@ -252,12 +256,14 @@ fn create_directory_durably(disk: &dyn Disk, directory: &Path) -> io::Result<()>
 }
 
 /// Returns the entries of a directory, treating a missing directory as empty.
-fn read_dir_entries(directory: &Path) -> io::Result<impl Iterator<Item = fs::DirEntry> + use<>> {
+fn read_dir_entries(
+    directory: &Path,
+) -> io::Result<impl Iterator<Item = io::Result<fs::DirEntry>> + use<>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            Vec::new()
+            None
         }
-        result => result?.collect::<io::Result<_>>()?,
+        result => Some(result?),
     };
-    Ok(entries.into_iter())
+    Ok(entries.into_iter().flatten())
 }
