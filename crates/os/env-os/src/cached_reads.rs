@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 
-use mainstay_page_cache::count_cached_pages;
+use mainstay_page_cache::{CacheCall, count_cached_pages};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
 /// An offset that no file reaches.
@@ -25,6 +25,20 @@ pub fn never_wait_for_disk() {
     MAY_WAIT.set(false);
 }
 
+/// Runs `work` as if the calling thread had called [`never_wait_for_disk`].
+pub fn without_waiting_for_disk<T>(work: impl FnOnce() -> T) -> T {
+    /// Restores the setting even if `work` panics.
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            MAY_WAIT.set(self.0);
+        }
+    }
+
+    let _restore = Restore(MAY_WAIT.replace(false));
+    work()
+}
+
 /// Returns `false` if the calling thread has called [`never_wait_for_disk`].
 pub fn may_wait_for_disk() -> bool {
     MAY_WAIT.get()
@@ -32,12 +46,18 @@ pub fn may_wait_for_disk() -> bool {
 
 /// Does the one-time work for [`never_wait_for_disk`], which takes longer in a large process.
 pub fn prepare_cached_reads() {
-    mainstay_page_cache::is_cachestat_harmless();
+    for call in CacheCall::ALL {
+        call.is_harmless();
+    }
 }
 
-/// Returns whether the kernel and the file system support [`read_cached`].
+/// Returns whether the sandbox, the kernel and the file system support [`read_cached`].
 pub(crate) fn supports_cached_reads(file: &File) -> bool {
-    matches!(read_without_waiting(file, UNREACHED_OFFSET, &mut [0]), Ok(_) | Err(Errno::AGAIN))
+    CacheCall::Preadv2.is_harmless()
+        && matches!(
+            read_without_waiting(file, UNREACHED_OFFSET, &mut [0]),
+            Ok(_) | Err(Errno::AGAIN)
+        )
 }
 
 /// Reads like `pread`, but fails with `WouldBlock` unless the whole range is in the page cache.
@@ -49,7 +69,12 @@ pub(crate) fn read_cached(file: &File, offset: u64, buf: &mut [u8]) -> io::Resul
     }
 
     // A cached page may still be on its way from the disk, or behind XFS's lock on the file.
-    Ok(read_without_waiting(file, offset, buf)?)
+    // Linux 5.9 and 5.10 report such a page as the end of the file, so only a read that may wait can
+    // tell an end or an error from a miss.
+    match read_without_waiting(file, offset, buf) {
+        Ok(0) | Err(_) => Err(io::ErrorKind::WouldBlock.into()),
+        Ok(len) => Ok(len),
+    }
 }
 
 /// Returns whether the kernel reports that a page of the range is not cached.

@@ -30,7 +30,9 @@ pub mod threads;
 mod yield_to_io;
 
 pub use blocking::BlockingStream;
-pub use cached_reads::{may_wait_for_disk, never_wait_for_disk, prepare_cached_reads};
+pub use cached_reads::{
+    may_wait_for_disk, never_wait_for_disk, prepare_cached_reads, without_waiting_for_disk,
+};
 pub use clock::OsClock;
 pub use descriptors::{count_open_descriptors, descriptor_limit, spawn_child};
 pub use disk::{OsDisk, OsFile, sync_directory, sync_directory_if_supported};

@@ -1,6 +1,7 @@
-//! Detects whether a part of a file is in the page cache, using `cachestat(2)`.
+//! Detects whether a part of a file is in the page cache, and whether the system calls for that are
+//! safe to use.
 //!
-//! Start with [`count_cached_pages`]. This crate keeps its unsafe calls out of `env-os`, and depends
+//! Start with [`count_cached_pages`] and [`CacheCall`]. This crate keeps its unsafe calls out of `env-os`, and depends
 //! on no other Mainstay crate.
 
 use std::fs::File;
@@ -19,19 +20,45 @@ const SYS_CACHESTAT: libc::c_long = 451;
 ///
 /// Returns `None` if the kernel does not tell, as before Linux 6.5 or in some sandboxes.
 pub fn count_cached_pages(file: &File, offset: u64, len: u64) -> Option<u64> {
-    if is_cachestat_harmless() { call_cachestat(file.as_raw_fd(), offset, len) } else { None }
+    if !CacheCall::Cachestat.is_harmless() {
+        return None;
+    }
+    call_cachestat(file.as_raw_fd(), offset, len)
 }
 
-/// Returns whether this process is known to survive the system call. A seccomp filter may kill it
-/// instead of returning an error, as systemd's `SystemCallFilter=@system-service` does.
-///
-/// Under a filter, the first call may fork, which is cheapest while the process is small.
-pub fn is_cachestat_harmless() -> bool {
-    static IS_HARMLESS: OnceLock<bool> = OnceLock::new();
-    *IS_HARMLESS.get_or_init(|| {
-        let has_no_filter = read_status_field("self", "Seccomp:").is_some_and(|mode| mode == "0");
-        has_no_filter || (filters_allow_forking() && survives_cachestat_in_child())
-    })
+/// A system call that etcd does not make, so a sandbox that suits etcd may not expect it.
+#[derive(Clone, Copy, Debug)]
+pub enum CacheCall {
+    /// Counts cached pages.
+    Cachestat,
+    /// Reads without waiting for the disk.
+    Preadv2,
+}
+
+impl CacheCall {
+    /// All of these calls.
+    pub const ALL: [CacheCall; 2] = [CacheCall::Cachestat, CacheCall::Preadv2];
+
+    /// Returns whether this process is known to survive the call. A seccomp filter may kill it
+    /// instead of returning an error, as systemd's `SystemCallFilter=@system-service` does for
+    /// `cachestat`.
+    ///
+    /// Under a filter, the first check may fork, which is cheapest while the process is small.
+    pub fn is_harmless(self) -> bool {
+        static RESULTS: [OnceLock<bool>; CacheCall::ALL.len()] = [const { OnceLock::new() }; _];
+        *RESULTS[self as usize].get_or_init(|| {
+            let has_no_filter =
+                read_status_field("self", "Seccomp:").is_some_and(|mode| mode == "0");
+            has_no_filter || (filters_allow_forking() && survives_in_child(self))
+        })
+    }
+
+    fn number(self) -> libc::c_long {
+        match self {
+            CacheCall::Cachestat => SYS_CACHESTAT,
+            CacheCall::Preadv2 => libc::SYS_preadv2,
+        }
+    }
 }
 
 /// Returns whether the seccomp filters come from a source that lets processes fork. A process cannot
@@ -57,11 +84,12 @@ fn read_status_field(process: &str, label: &str) -> Option<String> {
 }
 
 #[expect(unsafe_code, reason = "the child runs only this closure, and no program")]
-fn survives_cachestat_in_child() -> bool {
-    let call_and_exit = || {
+fn survives_in_child(call: CacheCall) -> bool {
+    let call_and_exit = move || {
         // SAFETY: this option takes an integer. It prevents a core dump if the child is killed.
         unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0 as libc::c_ulong) };
-        call_cachestat(-1, 0, 1);
+        // SAFETY: both calls reject the descriptor -1 before they use another argument.
+        unsafe { libc::syscall(call.number(), -1, 0, 0, 0, 0, 0) };
         // SAFETY: `_exit` runs none of the parent's exit handlers.
         unsafe { libc::_exit(0) }
     };

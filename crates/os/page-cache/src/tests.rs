@@ -12,8 +12,8 @@ const AS_SYSTEMD_SERVICE: &str = r#"export SYSTEMD_EXEC_PID=$$; exec "$0" "$@""#
 const IN_SANDBOX_OF_SERVICE: &str = r#"export SYSTEMD_EXEC_PID=$PPID; exec "$0" "$@""#;
 const UNDER_SUPERVISOR: &str = r#""$0" "$@"; exit $?"#;
 
-/// Returns a filter with the given actions for forking and for `cachestat`.
-fn build_filter(on_fork: u32, on_cachestat: u32) -> Vec<libc::sock_filter> {
+/// Returns a filter with the given actions for forking and for `call`.
+fn build_filter(on_fork: u32, call: CacheCall, on_call: u32) -> Vec<libc::sock_filter> {
     let statement = |code: u32, k| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
     let load = |offset| statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset);
     let finish = |action| statement(libc::BPF_RET, action);
@@ -28,8 +28,8 @@ fn build_filter(on_fork: u32, on_cachestat: u32) -> Vec<libc::sock_filter> {
 
     vec![
         load(std::mem::offset_of!(libc::seccomp_data, nr) as u32),
-        skip_unless_call_is(SYS_CACHESTAT, 1),
-        finish(on_cachestat),
+        skip_unless_call_is(call.number(), 1),
+        finish(on_call),
         // A filter cannot see the flags of `clone3`, so it makes programs fall back to `clone`.
         skip_unless_call_is(libc::SYS_clone3, 1),
         finish(libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
@@ -52,9 +52,9 @@ fn install_filter(filter: &mut [libc::sock_filter]) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Asserts that a process survives under `filter`, and returns whether it uses `cachestat`.
+/// Asserts that a process survives under `filter`, and returns whether it uses `call`.
 #[expect(unsafe_code, reason = "the filter must apply only to the child")]
-fn uses_cachestat(script: &str, mut filter: Vec<libc::sock_filter>) -> bool {
+fn uses_call(call: CacheCall, script: &str, mut filter: Vec<libc::sock_filter>) -> bool {
     let mut command = Command::new("sh");
     command.args(["-c", script]).arg(std::env::current_exe().unwrap());
     command.args(["--exact", "tests::counting_pages_does_not_kill_process", "--nocapture"]);
@@ -64,31 +64,43 @@ fn uses_cachestat(script: &str, mut filter: Vec<libc::sock_filter>) -> bool {
     let output = command.output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && stdout.contains("harmless: "), "{script}: {output:?}");
-    stdout.contains("harmless: true")
+    stdout.contains(&format!("{call:?} is harmless: true"))
 }
 
 /// The other tests run this one under their filters.
 #[test]
 fn counting_pages_does_not_kill_process() {
     count_cached_pages(&File::open("/dev/null").unwrap(), 0, 1);
-    println!("harmless: {}", is_cachestat_harmless());
+    for call in CacheCall::ALL {
+        println!("{call:?} is harmless: {}", call.is_harmless());
+    }
 }
 
 #[test]
 fn process_survives_sandbox_that_kills_on_fork() {
-    for script in [IN_SANDBOX, IN_SANDBOX_OF_SERVICE] {
-        for on_cachestat in [ALLOW, KILL] {
-            assert!(!uses_cachestat(script, build_filter(KILL, on_cachestat)));
+    for call in CacheCall::ALL {
+        for script in [IN_SANDBOX, IN_SANDBOX_OF_SERVICE] {
+            for on_call in [ALLOW, KILL] {
+                assert!(!uses_call(call, script, build_filter(KILL, call, on_call)));
+            }
         }
     }
 }
 
 #[test]
-fn service_uses_cachestat_unless_its_filter_kills_for_it() {
+fn service_uses_call_unless_its_filter_kills_for_it() {
     let refuse = libc::SECCOMP_RET_ERRNO | libc::EPERM as u32;
-    for script in [AS_SYSTEMD_SERVICE, UNDER_SUPERVISOR] {
-        assert!(uses_cachestat(script, build_filter(ALLOW, ALLOW)));
-        assert!(uses_cachestat(script, build_filter(ALLOW, refuse)));
-        assert!(!uses_cachestat(script, build_filter(ALLOW, KILL)));
+    for call in CacheCall::ALL {
+        for script in [AS_SYSTEMD_SERVICE, UNDER_SUPERVISOR] {
+            assert!(uses_call(call, script, build_filter(ALLOW, call, ALLOW)));
+            assert!(uses_call(call, script, build_filter(ALLOW, call, refuse)));
+            assert!(!uses_call(call, script, build_filter(ALLOW, call, KILL)));
+        }
     }
+}
+
+#[test]
+fn service_uses_preadv2_although_its_filter_kills_for_cachestat() {
+    let filter = build_filter(ALLOW, CacheCall::Cachestat, KILL);
+    assert!(uses_call(CacheCall::Preadv2, AS_SYSTEMD_SERVICE, filter));
 }
