@@ -119,12 +119,7 @@ impl AcceptLoop {
         new_connections: mpsc::UnboundedReceiver<NewConnection>,
         report_progress: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            // The blocking pool only reads certificate files.
-            .max_blocking_threads(1)
-            .thread_name("handshake-files")
-            .enable_all()
-            .build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.spawn(mainstay_env_os::heap::collect_on_request());
 
         let serve_future = self.serve(thread_index, acceptors, negotiators, new_connections);
@@ -136,8 +131,6 @@ impl AcceptLoop {
             }
         });
 
-        // A hung file read must not delay shutdown.
-        runtime.shutdown_background();
         Ok(())
     }
 

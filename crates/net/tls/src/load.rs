@@ -49,6 +49,9 @@ pub enum TlsError {
         /// Description of the problem.
         problem: String,
     },
+    /// The thread that reloads the files cannot be started.
+    #[error("failed to start the thread that reloads certificates: {0}")]
+    Thread(std::io::Error),
     /// Client certificates are required, but no CA is configured to verify them.
     #[error(
         "--{0}client-cert-auth needs --{0}trusted-ca-file; to trust all of the system's CAs, as \

@@ -3,56 +3,50 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mainstay_certificates::{Certificate, with_handshake_reason};
-use mainstay_env_os::threads;
-use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::client_expiry::ClientCertificateGuard;
 use super::crl::RevocationList;
+use super::reload::TlsReloadThread;
 use super::{ReloadableConfig, RevocationGuard, TlsError, TlsSettings, common_name, load, san};
 
 use crate::errors::CertificateRejection;
 
-/// Maximum number of reloads queued in blocking pools. The limit is needed because a reload stays
-/// queued even if its handshake is abandoned.
-const QUEUED_RELOADS_MAX: usize = 1024;
-/// Maximum time that a handshake waits for a reload. It is short because a follower may need a new
-/// connection to renew a lease.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Server side of TLS for one listener. Files are reloaded when they change.
 pub struct ServerTls {
-    config: ReloadableConfig<ServerConfig>,
+    config: Arc<ReloadableConfig<ServerConfig>>,
     crl: Option<Arc<RevocationList>>,
-    reload_permits: Arc<Semaphore>,
-    /// The last reload that a handshake has given up on.
-    overdue_reload: Mutex<Option<JoinHandle<()>>>,
+    reload_thread: TlsReloadThread,
 }
 
 impl ServerTls {
-    /// Loads the certificate, key, CAs and revocation list in `settings`.
+    /// Loads the certificate, key, CAs and revocation list in `settings`, and starts the thread that
+    /// reloads them.
     ///
     /// # Errors
-    /// Fails if a file or setting is invalid. The error names the flag.
+    /// Fails if a file or setting is invalid, in which case the error names the flag, or if the
+    /// thread cannot be spawned.
     pub fn load(settings: TlsSettings) -> Result<ServerTls, TlsError> {
         let crl = settings.load_crl()?;
         load::warn_if_key_readable_by_others(&settings);
-        Ok(ServerTls {
-            config: ReloadableConfig::load(settings, Box::new(load::server_config))?,
-            crl,
-            reload_permits: Arc::new(Semaphore::new(QUEUED_RELOADS_MAX)),
-            overdue_reload: Mutex::default(),
-        })
+        let config = Arc::new(ReloadableConfig::load(settings, Box::new(load::server_config))?);
+
+        let reloaded_crl = crl.clone();
+        let reloaded_config = Arc::clone(&config);
+        let reload_thread = TlsReloadThread::start(move || {
+            if let Some(crl) = &reloaded_crl {
+                crl.reload_if_changed();
+            }
+            reloaded_config.reload_if_changed();
+            reloaded_config.settings.expiry.warn_if_expiring();
+        });
+        Ok(ServerTls { config, crl, reload_thread: reload_thread.map_err(TlsError::Thread)? })
     }
 
     /// Performs the handshake with a client of `etcd grpc-proxy`. The caller must apply a timeout,
@@ -61,7 +55,7 @@ impl ServerTls {
     /// # Errors
     /// Fails if the client does not speak TLS or its certificate is rejected.
     pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
-        self: &Arc<Self>,
+        &self,
         io: IO,
     ) -> io::Result<(TlsStream<IO>, Option<RevocationGuard>)> {
         let acceptor = TlsAcceptor::from(self.reload_config().await);
@@ -73,41 +67,12 @@ impl ServerTls {
         Ok((stream, guard))
     }
 
-    /// Reloads changed files on the runtime's blocking pool and returns the configuration, so that,
-    /// as in etcd, the first handshake after a change uses the new files. If reading a file blocks,
-    /// the previous configuration is returned, and later handshakes do not wait for that file.
-    pub async fn reload_config(self: &Arc<Self>) -> Arc<ServerConfig> {
-        let are_files_stalled =
-            self.overdue_reload.lock().as_ref().is_some_and(|reload| !reload.is_finished());
-        if !are_files_stalled {
-            self.reload_until(Instant::now() + RELOAD_TIMEOUT).await;
-        }
+    /// Reloads changed files and returns the configuration, so that, as in etcd, the first handshake
+    /// after a change uses the new files. If reading a file blocks, the previous configuration is
+    /// returned, and later handshakes do not wait for that file.
+    pub async fn reload_config(&self) -> Arc<ServerConfig> {
+        self.reload_thread.reload().await;
         self.config.current()
-    }
-
-    async fn reload_until(self: &Arc<Self>, deadline: Instant) {
-        let permit_request = Arc::clone(&self.reload_permits).acquire_owned();
-        let Ok(permit) = timeout_at(deadline, permit_request).await else { return };
-
-        let tls = Arc::clone(self);
-        let mut reload = threads::spawn_blocking(move || {
-            tls.reload_if_changed();
-            drop(permit);
-        });
-        // The task itself fails only if the runtime shuts down, which aborts the handshake anyway.
-        if timeout_at(deadline, &mut reload).await.is_err() {
-            *self.overdue_reload.lock() = Some(reload);
-        }
-    }
-
-    /// Reloads changed files and warns about certificates that expire soon. Reading a file may
-    /// block indefinitely, so the calling thread must not serve connections.
-    pub(super) fn reload_if_changed(&self) {
-        if let Some(crl) = &self.crl {
-            crl.reload_if_changed();
-        }
-        self.config.reload_if_changed();
-        self.config.settings.expiry.warn_if_expiring();
     }
 
     /// Returns the user name in a client's verified certificate. Returns an empty name if the

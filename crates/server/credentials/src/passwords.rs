@@ -197,7 +197,11 @@ impl PasswordHasher {
         Ok(Arc::clone(hasher.insert(Arc::new(LoginHasher::new(&key)))))
     }
 
-    fn ensure_workers_started(&self) -> Result<(), PasswordError> {
+    /// Starts the threads that hash passwords, unless they are running. Their first use does so too.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if no thread can be started.
+    pub fn ensure_workers_started(&self) -> Result<(), PasswordError> {
         let mut are_workers_started = self.are_workers_started.lock();
         if *are_workers_started {
             return Ok(());

@@ -79,9 +79,13 @@ impl PeerTransport {
             db_exports: AtomicUsize::new(0),
         });
 
-        let reloader_state = Arc::clone(&shared);
+        let reload_thread = shared.dialer.start_reloading_certificates()?;
         shared.thread.spawn_local(Box::new(|| {
-            Box::pin(async move { reloader_state.dialer.reload_certificates().await })
+            // This task ends with the transport thread, and then stops the reload thread.
+            Box::pin(async move {
+                let _reload_thread = reload_thread;
+                std::future::pending().await
+            })
         }));
 
         Ok(Arc::new(PeerTransport {

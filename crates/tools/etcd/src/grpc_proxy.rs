@@ -19,7 +19,7 @@ use mainstay_grpc_proxy::{
     GrpcProxy, GrpcProxyListener, GrpcProxySettings, ProxyConnectionSettings, ProxyRegistrySettings,
 };
 use mainstay_logging::{json_strings, parse_log_level};
-use mainstay_tls::{ServerTls, TlsReloadThread, TlsSettings, TlsVersion};
+use mainstay_tls::{ServerTls, TlsSettings, TlsVersion};
 use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;
 
@@ -42,15 +42,10 @@ pub(crate) fn run(args: &GrpcProxyArgs, raw_args: &[OsString]) -> ExitCode {
     }
     startup_log::log_arguments(&args_to_strings(raw_args));
 
-    // One blocking thread is enough, because it only reads certificate files.
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime.map_err(Into::into).and_then(|runtime| {
         runtime.spawn(mainstay_env_os::heap::collect_on_request());
-        let result = LocalSet::new().block_on(&runtime, serve_until_signal(args));
-        // A hung file read must not delay the exit.
-        runtime.shutdown_background();
-        result
+        LocalSet::new().block_on(&runtime, serve_until_signal(args))
     });
     match result.and_then(|signal| Ok(exit_with_signal(signal)?)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -142,8 +137,6 @@ async fn serve_until_signal(args: &GrpcProxyArgs) -> anyhow::Result<i32> {
     }
 
     descriptors::start_monitor()?;
-    let _reload_thread =
-        TlsReloadThread::start(listeners.iter().filter_map(|listener| listener.tls.as_ref()))?;
     let mut signals = StopSignals::listen()?;
     let received_signal = std::cell::Cell::new(SIGTERM);
     let shutdown = async { received_signal.set(signals.recv().await) };

@@ -72,6 +72,14 @@ impl LoginAuthenticator {
         LoginAuthenticator::new(BCRYPT_COST_DEFAULT, limits)
     }
 
+    /// Starts the threads that hash passwords, so that no login depends on being able to start one.
+    ///
+    /// # Errors
+    /// Fails if no thread can be started.
+    pub fn start_threads(&self) -> Result<(), PasswordError> {
+        self.hasher.ensure_workers_started()
+    }
+
     /// Issues JWTs instead of simple tokens.
     #[must_use]
     pub fn with_jwt(self, jwt: Arc<JwtProvider>) -> LoginAuthenticator {

@@ -17,7 +17,7 @@ use mainstay_insight::InsightCollector;
 use mainstay_limits::Limit;
 use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
 use mainstay_member_runtime::peer_stats::NetworkStats;
-use mainstay_tls::{ServerTls, TlsError, TlsExpiryTracker, TlsReloadThread, TlsSettings};
+use mainstay_tls::{ServerTls, TlsError, TlsExpiryTracker, TlsSettings};
 use mainstay_types::limits::{
     self, ACCEPT_THREADS_MAX, EVENT_LOOP_FDS, GRPC_OVERHEAD_BYTES, METRICS_CONNECTIONS_MIN,
     PEER_CONNECTIONS_MAX, PEER_CONNECTIONS_MIN, RESERVED_FDS, SHARDS_MAX, SPARE_CONNECTIONS,
@@ -355,8 +355,6 @@ impl ApiServer {
         }
 
         let threads = self.spawn_accept_threads(senders, &shutdown)?;
-        let tls_configs = self.listeners.iter().filter_map(|listener| listener.tls.as_ref());
-        let reload_thread = TlsReloadThread::start(tls_configs)?;
         let running_server = RunningServer {
             shutdown_trigger,
             drain_timeout,
@@ -364,7 +362,6 @@ impl ApiServer {
             budget: Arc::clone(&self.config.budget),
             threads,
             local_shards: Vec::new(),
-            reload_thread,
         };
         Ok((running_server, shards))
     }
@@ -556,8 +553,6 @@ pub struct RunningServer {
     threads: Vec<JoinHandle<()>>,
     /// One channel per shard started by [`ApiServer::serve_on`]. Each closes when its shard exits.
     local_shards: Vec<std::sync::mpsc::Receiver<!>>,
-    /// Reloads changed certificates.
-    reload_thread: Option<TlsReloadThread>,
 }
 
 impl RunningServer {
@@ -572,7 +567,6 @@ impl RunningServer {
         // Sending fails only if the shards have already exited.
         let _ = self.drain_timeout.send(grace_period);
         self.shutdown_trigger.trigger();
-        drop(self.reload_thread);
 
         for thread in self.threads {
             if thread.join().is_err() {

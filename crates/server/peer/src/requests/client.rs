@@ -16,7 +16,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use mainstay_dial::{HttpProxy, TcpDialer, deadline_after, parse_host_and_port};
 use mainstay_env_os::threads;
-use mainstay_tls::{ClientTls, RevocationGuard, run_until_revoked};
+use mainstay_tls::{ClientTls, RevocationGuard, TlsReloadThread, run_until_revoked};
 use mainstay_types::limits::{PEER_DIALS_MAX, PEER_RESPONSE_BYTES_MAX};
 use mainstay_types::url::{SocketAddress, UrlOrigin};
 use parking_lot::Mutex;
@@ -31,8 +31,6 @@ use crate::tls;
 
 /// Timeout for a TLS handshake. etcd uses the same value.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between background checks for changed certificates.
-const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the kernel probes an idle connection (etcd: 30 s).
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
@@ -186,16 +184,12 @@ impl Dialer {
         Ok((Box::new(stream), revocation_guard))
     }
 
-    /// Reloads changed certificates every second, even if no new connection is opened, so that
-    /// connections with revoked certificates are closed. Returns immediately if TLS is off.
-    pub(crate) async fn reload_certificates(&self) {
-        while let Some(tls) = self.tls.clone() {
-            // Use a blocking thread, because a certificate revocation list may be large.
-            if threads::spawn_blocking(move || tls.reload_if_changed()).await.is_err() {
-                return;
-            }
-            tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
-        }
+    /// Starts reloading changed certificates, even if no new connection is opened, so that
+    /// connections with revoked certificates are closed. Returns `None` if TLS is off.
+    pub(crate) fn start_reloading_certificates(&self) -> io::Result<Option<TlsReloadThread>> {
+        let start_thread =
+            |tls: Arc<ClientTls>| TlsReloadThread::start(move || tls.reload_if_changed());
+        self.tls.clone().map(start_thread).transpose()
     }
 }
 
