@@ -256,8 +256,12 @@ pub const WATCH_CATCHUP_WATCHERS_MAX: usize = 512;
 pub const WATCH_CATCHUP_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of threads that wait for the disk on behalf of clients' reads (Mainstay).
 pub const DISK_READS_MAX: usize = 16;
-/// Maximum number of concurrent history reads (Mainstay).
+/// Maximum number of concurrent history reads from the page cache (Mainstay).
 pub const WATCH_HISTORY_READS_MAX: usize = 4;
+/// Maximum number of concurrent history reads from the disk for watchers that replay (Mainstay).
+pub const WATCH_REPLAY_DISK_READS_MAX: usize = 2;
+/// Maximum number of concurrent history reads from the disk for live watchers (Mainstay).
+pub const WATCH_LIVE_DISK_READS_MAX: usize = 4;
 /// Maximum number of recent revisions that the watch hub caches while a watcher lags (Mainstay).
 pub const WATCH_RECENT_REVISIONS_MAX: usize = 4_096;
 /// Maximum bytes of recent events that the watch hub caches while a watcher lags (Mainstay).

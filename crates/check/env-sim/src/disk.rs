@@ -11,7 +11,9 @@ use crate::clock::SimClock;
 use crate::content::CrashEffect;
 use crate::namespace::{DirEntryChange, Inode};
 use crate::rng::SimRng;
-use crate::state::{DiskLatency, DiskState, io_error, path_error_message, power_cut_error};
+use crate::state::{
+    CacheMisses, DiskLatency, DiskState, io_error, path_error_message, power_cut_error,
+};
 
 /// The kind of call that modifies a [`SimDisk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,6 +119,12 @@ impl SimDisk {
         let mut state = self.lock();
         state.has_power = true;
         state.power_cut_step = None;
+    }
+
+    /// Makes one in `one_in` reads miss the page cache. Such a read fails with `WouldBlock`, unless
+    /// `may_wait_for_disk` returns `true` on the calling thread.
+    pub fn miss_page_cache(&self, one_in: u64, may_wait_for_disk: fn() -> bool) {
+        self.lock().cache_misses = Some(CacheMisses { one_in, may_wait_for_disk });
     }
 
     /// Returns whether the power is off.
@@ -445,6 +453,12 @@ impl File for SimFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let mut state = self.disk.lock();
         state.check_power()?;
+        if let Some(misses) = state.cache_misses
+            && !(misses.may_wait_for_disk)()
+            && state.rng.below(misses.one_in) == 0
+        {
+            return Err(ErrorKind::WouldBlock.into());
+        }
         if state.should_fail(FailingCall::Read) {
             return Err(injected_io_error("read"));
         }

@@ -35,6 +35,13 @@ pub(crate) struct DiskLatency {
     pub(crate) sync_latency: Duration,
 }
 
+/// When a read misses the page cache.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CacheMisses {
+    pub(crate) one_in: u64,
+    pub(crate) may_wait_for_disk: fn() -> bool,
+}
+
 #[derive(Debug)]
 pub(crate) struct DiskState {
     pub(crate) rng: SimRng,
@@ -57,6 +64,7 @@ pub(crate) struct DiskState {
     /// Files and offsets at which the disk differs from the page cache.
     pub(crate) uncached_bit_flips: Vec<(std::path::PathBuf, u64)>,
     pub(crate) latency: Option<DiskLatency>,
+    pub(crate) cache_misses: Option<CacheMisses>,
 }
 
 /// Result of a path lookup.
@@ -97,6 +105,7 @@ impl DiskState {
             bad_sectors: Vec::new(),
             uncached_bit_flips: Vec::new(),
             latency: None,
+            cache_misses: None,
         }
     }
 

@@ -2,8 +2,8 @@
 
 use mainstay_env::Rng;
 use mainstay_env_sim::SimRng;
-use mainstay_member_runtime::ByteLimits;
 use mainstay_member_runtime::simulation::PartName;
+use mainstay_member_runtime::{ByteLimits, DiskLane};
 use mainstay_membership::Member;
 use mainstay_types::MemberId;
 
@@ -303,7 +303,8 @@ fn pick_stallable_threads(rng: &mut SimRng) -> Vec<PartName> {
         Background,
         Watch,
         WatchRead,
-        WatchDisk,
+        Disk(DiskLane::LiveWatchers),
+        Disk(DiskLane::Replays),
         CompactHash,
         Index,
     ];

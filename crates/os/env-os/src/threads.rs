@@ -136,13 +136,6 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Joi
     spawn_in(current_group(), name, work)
 }
 
-/// Runs `work` on tokio's blocking pool, as a thread of the caller's group.
-pub fn spawn_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> tokio::task::JoinHandle<T> {
-    tokio::task::spawn_blocking(register(current_group(), "blocking-pool", work))
-}
-
 /// Spawns a task on the current `LocalSet`, and reports its panic to the caller's group.
 pub fn spawn_local<T: 'static>(
     task: impl Future<Output = T> + 'static,
@@ -309,11 +302,8 @@ mod tests {
         fn fail() {
             panic!("on purpose");
         }
-        let workloads: [fn(); 3] = [
-            fail,
-            || block_on_local_set(async { drop(spawn_local(async { fail() }).await) }),
-            || block_on_local_set(async { drop(spawn_blocking(fail).await) }),
-        ];
+        let workloads: [fn(); 2] =
+            [fail, || block_on_local_set(async { drop(spawn_local(async { fail() }).await) })];
 
         for work in workloads {
             let group = ThreadGroup::new(Span::none());

@@ -5,10 +5,11 @@
 //!
 //! A *view* is an immutable snapshot of the key-value store at one revision. The *read pool* is the
 //! thread pool for reads that would block a shard for too long. Neither waits for the disk: a
-//! read that fails on one of them is repeated on a *disk thread*.
+//! read that misses the page cache on one of them is repeated on a *disk thread*.
 
 mod auth;
 mod cluster;
+mod read_error;
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::deferred::{DeferredReads, ResponseEncoder};
 use mainstay_apply::quota::Quota;
-use mainstay_apply::{ApplyError, ApplyReply, AuthError, AuthInfo, AuthStore, classify};
+use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthStore, classify};
 use mainstay_backend::bolt::{self, ExportedDbFile};
-use mainstay_env_os::{may_wait_for_disk, threads};
+use mainstay_env_os::threads;
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
 use mainstay_member_runtime::{
-    DbCopy, DiskState, MemberHandle, MemberIdentity, PublishedRaftStatus, RecentDelays,
+    DbCopy, DiskLane, DiskState, MemberHandle, MemberIdentity, PublishedRaftStatus, RecentDelays,
     RequestError, RequestField, RuntimeOptions, Unavailability, WatchClient, WatchStream,
     WatcherPage,
 };
@@ -35,6 +36,7 @@ use crate::api::IntoStatus;
 use crate::authz::Authorized;
 
 pub use auth::LoginAuthenticator;
+pub(crate) use read_error::{KeyReadError, no_view_status, refused_read_status};
 
 /// The message reported by `Status`, health probes and rejected requests when the disk is full.
 pub(crate) const DISK_FULL_MESSAGE: &str = "etcdserver: the disk of this member is full";
@@ -145,41 +147,6 @@ pub struct LocalMember {
     election_timeout: Duration,
     strict_reconfig: bool,
     login: Arc<LoginAuthenticator>,
-}
-
-/// Why keys could not be read.
-pub(crate) enum KeyReadError {
-    /// A snapshot is being installed. Try again after [`LocalMember::wait_for_view`].
-    NoView,
-    /// The current thread must not wait for the disk. Try again on a disk thread.
-    NeedsDisk,
-    Failed(Status),
-}
-
-impl From<ApplyError> for KeyReadError {
-    fn from(error: ApplyError) -> KeyReadError {
-        if matches!(error, ApplyError::Storage(_)) && !may_wait_for_disk() {
-            KeyReadError::NeedsDisk
-        } else {
-            KeyReadError::Failed(error.into_status())
-        }
-    }
-}
-
-impl From<MvccError> for KeyReadError {
-    fn from(error: MvccError) -> KeyReadError {
-        if error.is_read_failure() && !may_wait_for_disk() {
-            KeyReadError::NeedsDisk
-        } else {
-            KeyReadError::Failed(error.into_status())
-        }
-    }
-}
-
-impl From<Status> for KeyReadError {
-    fn from(status: Status) -> KeyReadError {
-        KeyReadError::Failed(status)
-    }
 }
 
 impl LocalMember {
@@ -304,7 +271,7 @@ impl LocalMember {
 
     /// Returns the newest view, or `Unavailable` while a snapshot is installed.
     pub(crate) fn view(&self) -> Result<Arc<View>, Status> {
-        self.handle.view().map_err(IntoStatus::into_status)
+        self.handle.view().map_err(|_| no_view_status())
     }
 
     fn view_for_read(&self) -> Result<Arc<View>, KeyReadError> {
@@ -512,10 +479,15 @@ impl LocalMember {
 
     /// Executes the read of a health check. A member that is installing a snapshot passes, because
     /// a restart would only make it begin again.
-    pub(crate) fn probe_range(&self, request: &pb::RangeRequest) -> Result<(), Status> {
-        match self.handle.view().and_then(|view| view.range(request)) {
-            Ok(_) | Err(MvccError::IndexUnloaded) => Ok(()),
-            Err(error) => Err(error.into_status()),
+    pub(crate) async fn probe_range(&self, request: pb::RangeRequest) -> Result<(), Status> {
+        let probe = move |member: &Self| match member.view_for_read() {
+            Ok(view) => view.range(&request).map(drop).map_err(KeyReadError::from),
+            Err(_) => Ok(()),
+        };
+        match probe(self) {
+            Ok(()) | Err(KeyReadError::NoView) => Ok(()),
+            Err(KeyReadError::NotCached) => self.read_on_disk_thread(probe).await,
+            Err(KeyReadError::Failed(status)) => Err(status),
         }
     }
 
@@ -584,10 +556,25 @@ impl LocalMember {
     /// Runs `work` on a thread that may wait for the disk.
     pub(crate) async fn run_on_disk_thread<T: Send + 'static>(
         &self,
+        lane: DiskLane,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let member = self.clone();
-        self.handle.run_on_disk_thread(move || work(&member)).await.map_err(IntoStatus::into_status)
+        let result = self.handle.run_on_disk_thread(lane, move || work(&member)).await;
+        result.map_err(IntoStatus::into_status)
+    }
+
+    /// Runs a read on a disk thread, where it cannot miss the page cache.
+    pub(crate) async fn read_on_disk_thread<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, KeyReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let result = self.run_on_disk_thread(DiskLane::ClientReads, read).await?;
+        result.map_err(|error| match error {
+            KeyReadError::NoView => no_view_status(),
+            KeyReadError::NotCached => refused_read_status(),
+            KeyReadError::Failed(status) => status,
+        })
     }
 
     /// Runs a short job on the read pool, ahead of all queued jobs. The caller must limit the
@@ -597,14 +584,6 @@ impl LocalMember {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         self.handle.run_first_on_read_pool(work).await.map_err(IntoStatus::into_status)
-    }
-
-    /// Runs slow `work` on the background thread, so that it does not delay reads.
-    pub(crate) async fn run_on_background_thread<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Status> {
-        self.handle.run_on_background_thread(work).await.map_err(IntoStatus::into_status)
     }
 
     /// Proposes a put and waits until this member has applied it.
@@ -753,9 +732,10 @@ impl LocalMember {
     pub(crate) async fn hash(&self, _: &Authorized<pb::HashRequest>) -> Result<u32, Status> {
         self.commit_applied_entries().await?;
         let hash_backend = |member: &Self| {
-            mainstay_backend::hash_buckets(member.handle.backend().snapshot().reader())
+            let snapshot = member.handle.backend().snapshot();
+            Ok(mainstay_backend::hash_buckets(snapshot.reader()).map_err(MvccError::from)?)
         };
-        self.run_on_disk_thread(hash_backend).await?.map_err(IntoStatus::into_status)
+        self.read_on_disk_thread(hash_backend).await
     }
 
     /// Returns the hash of the key space at a revision. 0 means the newest.
@@ -767,9 +747,9 @@ impl LocalMember {
         self.handle.wait_for_compaction_hash(revision).await;
         self.wait_for_view().await;
 
-        self.run_on_disk_thread(move |member| {
-            let view = member.view()?;
-            let kv_hash = member.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
+        self.read_on_disk_thread(move |member| {
+            let view = member.view_for_read()?;
+            let kv_hash = member.handle.hash_kv(revision)?;
             Ok(HashKvCallResult {
                 hash: kv_hash.hash,
                 compact_revision: kv_hash.compact_revision,
@@ -777,7 +757,7 @@ impl LocalMember {
                 revision: view.revision(),
             })
         })
-        .await?
+        .await
     }
 
     /// Rewrites the database without its free pages.

@@ -23,6 +23,7 @@ mod range;
 mod response_build;
 mod response_chunks;
 mod upgrade;
+mod view_deadline;
 mod wait_queue;
 mod watch;
 mod watch_failover;

@@ -44,6 +44,7 @@ use crate::storage::log_thread::{LogStorage, LogWriteChecker, LogWriteLoop, LogW
 use crate::storage::snapshot_cleanup::SnapshotCleanup;
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
+use crate::threads::disk_threads::{self, DiskLane, DiskThreads};
 use crate::threads::part::Part;
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopSignal;
@@ -73,7 +74,7 @@ pub enum PartName {
     Committer,
     Watch,
     WatchRead,
-    WatchDisk,
+    Disk(DiskLane),
     CompactHash,
     Index,
     Consensus,
@@ -81,6 +82,11 @@ pub enum PartName {
 }
 
 impl PartName {
+    /// Returns `false` if the part's reads must fail instead of waiting for the disk.
+    pub fn may_wait_for_disk(self) -> bool {
+        !matches!(self, PartName::Watch | PartName::WatchRead)
+    }
+
     pub(crate) fn thread_name(self) -> &'static str {
         match self {
             PartName::Log => "log",
@@ -89,7 +95,7 @@ impl PartName {
             PartName::Committer => "committer",
             PartName::Watch => "watch",
             PartName::WatchRead => "watch-read",
-            PartName::WatchDisk => "watch-disk",
+            PartName::Disk(_) => disk_threads::THREAD_NAME,
             PartName::CompactHash => "compact-hash",
             PartName::Index => "index",
             PartName::Consensus => "consensus",
@@ -120,6 +126,7 @@ impl AssembledMember {
         env: MemberEnvironment,
         booted: BootedMember,
         read_pool: ReadPool,
+        disk_threads: DiskThreads,
     ) -> AssembledMember {
         let MemberEnvironment { disk, clock, transport, hooks, seed } = env;
         let disk = with_lock_check(disk);
@@ -146,6 +153,7 @@ impl AssembledMember {
         let published = Arc::new(PublishedState::new(&state_machine, applied_index));
         let watch_deps = WatchDeps {
             history: published.clone(),
+            disk_threads: disk_threads.clone(),
             clock: Arc::clone(&clock),
             stats: Arc::clone(&stats),
             progress_interval: options.watch_progress_interval,
@@ -153,7 +161,7 @@ impl AssembledMember {
             hooks: Arc::clone(&hooks),
             memory: Arc::clone(&options.memory),
         };
-        let (watch, watch_loop, [history_reader, disk_history_reader]) = watch::new(watch_deps);
+        let (watch, watch_loop, history_reader) = watch::new(watch_deps);
 
         let log_storage = LogStorage {
             disk: disk.clone(),
@@ -191,6 +199,7 @@ impl AssembledMember {
             snapshot_cleanup: SnapshotCleanup::default(),
             leases: new_lease_timers(&options, &clock),
             read_pool,
+            disk_threads,
             watch,
             stats,
             watched_threads: Arc::default(),
@@ -216,7 +225,6 @@ impl AssembledMember {
             (PartName::Committer, Box::new(new_committer(&shared).into_loop(commit_queue))),
             (PartName::Watch, Box::new(watch_loop)),
             (PartName::WatchRead, Box::new(history_reader)),
-            (PartName::WatchDisk, Box::new(disk_history_reader)),
             (PartName::CompactHash, Box::new(hasher)),
         ];
         AssembledMember::add_remaining_parts(

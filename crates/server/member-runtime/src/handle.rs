@@ -37,7 +37,7 @@ use crate::request::{
     to_request_error,
 };
 use crate::shared::Shared;
-use crate::threads::read_pool::cancellable_job;
+use crate::threads::disk_threads::DiskLane;
 use crate::threads::stop::StopReason;
 use crate::threads::watchdog::SAMPLE_INTERVAL;
 use crate::watch::{WatchClient, WatchStream, WatcherPage};
@@ -542,7 +542,7 @@ impl MemberHandle {
     }
 
     /// Runs `work` on the read pool, so that a long scan does not block other clients. Reads of
-    /// the database fail there unless they are cached.
+    /// the database can fail there with [`MvccError::NotCached`].
     ///
     /// # Errors
     /// Returns `Stopped` if the pool has shut down.
@@ -550,20 +550,19 @@ impl MemberHandle {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, reply_receiver) = cancellable_job(work);
-        self.shared.read_pool.run(job).await?;
-        reply_receiver.await.map_err(|_| RequestError::Stopped)
+        self.shared.read_pool.queue.run(work).await
     }
 
-    /// Runs `work` on a thread that may wait for the disk. Must be called within a tokio runtime.
+    /// Runs `work` on a thread that may wait for the disk. It must not wait for anything else.
     ///
     /// # Errors
-    /// Returns `Stopped` if that runtime is shutting down.
+    /// Returns `Stopped` if those threads have exited after a panic.
     pub async fn run_on_disk_thread<T: Send + 'static>(
         &self,
+        lane: DiskLane,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        self.shared.read_pool.run_on_disk_thread(work).await
+        self.shared.disk_threads.lane(lane).run(work).await
     }
 
     /// Runs a short job on the read pool, ahead of all queued jobs.
@@ -574,22 +573,7 @@ impl MemberHandle {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, reply_receiver) = cancellable_job(work);
-        self.shared.read_pool.run_with_priority(job);
-        reply_receiver.await.map_err(|_| RequestError::Stopped)
-    }
-
-    /// Runs `work` on a separate thread. Use this for long jobs that must not delay reads.
-    ///
-    /// # Errors
-    /// Returns `Stopped` if the pool has shut down.
-    pub async fn run_on_background_thread<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, RequestError> {
-        let (job, reply_receiver) = cancellable_job(work);
-        self.shared.read_pool.run_in_background(job).await?;
-        reply_receiver.await.map_err(|_| RequestError::Stopped)
+        self.shared.read_pool.queue.run_first(work).await
     }
 
     /// Makes everything applied so far durable in the backend, as required by the Snapshot and Hash

@@ -56,6 +56,7 @@ use leader::version_monitor::VersionMonitor;
 use shared::Shared;
 use startup::divergence_marker;
 use storage::scrub::Scrubber;
+use threads::disk_threads::DiskThreads;
 use threads::part::{self, Part};
 use threads::read_pool::ReadPool;
 use threads::watchdog::{QUEUED_REPORTS_MAX, SAMPLE_INTERVAL, Watchdog, WatchdogReport};
@@ -78,6 +79,7 @@ pub use startup::damage_marker;
 pub use startup::error::BootError;
 pub use startup::repair::{RepairCounts, boot_with_repair};
 pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
+pub use threads::disk_threads::DiskLane;
 pub use threads::stop::StopReason;
 pub use watch::{WatchClient, WatchCommand, WatchStream, WatcherPage};
 
@@ -208,10 +210,10 @@ fn start_threads(
     booted: BootedMember,
 ) -> std::io::Result<MemberRuntime> {
     let is_new = booted.is_new;
-    let (read_pool, read_workers) = ReadPool::new(read_thread_count());
-    let helper_threads = read_workers.start()?;
+    let (read_pool, helper_threads) = ReadPool::start(read_thread_count())?;
+    let disk_threads = DiskThreads::start()?;
     let AssembledMember { shared, parts, ready, shutdown_sender, shutdown, .. } =
-        AssembledMember::new(options, env, booted, read_pool);
+        AssembledMember::new(options, env, booted, read_pool, disk_threads);
 
     let mut runtime = MemberRuntime {
         handle: MemberHandle::new(shared),
@@ -262,7 +264,7 @@ fn spawn_part_thread(
     let clock = Arc::clone(&shared.clock);
     let watched_threads = Arc::clone(&shared.watched_threads);
     spawn(name.thread_name(), move || {
-        if matches!(name, PartName::Watch | PartName::WatchRead) {
+        if !name.may_wait_for_disk() {
             mainstay_env_os::never_wait_for_disk();
         }
         let activity = match name {

@@ -40,6 +40,7 @@ use crate::storage::committer_handle::CommitterHandle;
 use crate::storage::log_thread::LogHandle;
 use crate::storage::snapshot_cleanup::SnapshotCleanup;
 use crate::storage::space_monitor::SpaceMonitor;
+use crate::threads::disk_threads::DiskThreads;
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopSignal;
 use crate::threads::watchdog::WatchedThreads;
@@ -93,6 +94,7 @@ pub(crate) struct Shared {
     pub(crate) watch: WatchHandle,
     pub(crate) hashes: CompactionHashes,
     pub(crate) read_pool: ReadPool,
+    pub(crate) disk_threads: DiskThreads,
     pub(crate) watched_threads: Arc<WatchedThreads>,
     pub(crate) stop: StopSignal,
 }

@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use mainstay_apply::StateMachine;
+pub use mainstay_env_os::{may_wait_for_disk, without_waiting_for_disk};
 use mainstay_raft_node::RaftNode;
 pub use mainstay_sync::queue::Inbox;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -18,6 +19,7 @@ pub use crate::hooks::{RuntimeHooks, SafetyStep, Tunable};
 use crate::options::RuntimeOptions;
 use crate::startup::boot::BootedMember;
 pub use crate::storage::disk_check::is_running_raft;
+use crate::threads::disk_threads::DiskThreads;
 pub use crate::threads::part::{NextTurn, Part};
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopReason;
@@ -62,9 +64,13 @@ impl SimulatedMember {
         env: MemberEnvironment,
         booted: BootedMember,
     ) -> (SimulatedMember, MemberParts) {
-        let (pool, _) = ReadPool::new(0);
-        let AssembledMember { shared, applier, parts, ready, .. } =
-            AssembledMember::new(options, env, booted, pool);
+        let (read_pool, _) = ReadPool::start(0).expect("no thread is started");
+        let (disk_threads, runners) = DiskThreads::new();
+        let AssembledMember { shared, applier, mut parts, ready, .. } =
+            AssembledMember::new(options, env, booted, read_pool, disk_threads);
+        for (lane, runner) in runners {
+            parts.push((PartName::Disk(lane), Box::new(runner)));
+        }
         (SimulatedMember { handle: MemberHandle::new(shared), applier, ready }, parts)
     }
 

@@ -2,13 +2,14 @@
 //!
 //! Only the watch thread runs the hub. Events from the applier and commands from streams reach it
 //! in order through a single queue. It puts responses into one bounded outbox per stream, which the
-//! stream's task drains. A second thread reads old revisions for unsynced watchers, so that history
-//! reads never delay new events.
+//! stream's task drains. Old revisions for unsynced watchers are read by [other
+//! threads](history_jobs), so that they never delay new events.
 //!
 //! Publishing never blocks the applier: events that do not fit in the queue are read from history
 //! later. Queued commands and large responses count towards the memory budget.
 
 pub(crate) mod history;
+mod history_jobs;
 mod outbox;
 mod response_memory;
 #[cfg(test)]
@@ -16,10 +17,9 @@ mod tests;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,15 +27,15 @@ use mainstay_env::Clock;
 use mainstay_limits::memory::{
     ClientBudget, MemoryAccount, MemoryBudget, MemoryReservation, PendingReservation,
 };
-use mainstay_mvcc::{MvccError, MvccEvent};
+use mainstay_mvcc::MvccEvent;
 use mainstay_sync::queue::{Inbox, Receiver, Sender, bounded};
 use mainstay_types::limits::{
     SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_QUEUE_BYTES_MAX, WATCHER_BYTES,
 };
 use mainstay_watch::{
     CreateWatcher, EventBatch, HistoryChunk, HistoryError, HistoryRead, HistoryReadId,
-    NeedsHistory, RowSource, WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply,
-    WatchResponseBody, WatchStreamId, WatcherState,
+    NeedsHistory, WatchEvent, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody,
+    WatchStreamId, WatcherState,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -43,9 +43,12 @@ use tokio::sync::oneshot;
 use crate::hooks::{RuntimeHooks, SafetyStep, Tunable};
 use crate::replies::mailbox;
 use crate::stats::Stats;
+use crate::threads::disk_threads::DiskThreads;
+use crate::threads::jobs::{JobQueue, JobRunner};
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue_counter::QueueCounter;
-use history::{ChunkOutcome, HistorySource, UNRESERVED_BYTES_MAX, event_kind, read_chunk};
+use history::{HistorySource, event_kind};
+use history_jobs::{HistoryJob, HistoryJobs, HistoryReader};
 use outbox::{Outbox, OutboxSender};
 pub use response_memory::WatchClient;
 use response_memory::{CHECK_INTERVAL, COPY_FACTOR, ResponseMemory};
@@ -84,6 +87,7 @@ impl WatchCommand {
 pub(crate) struct WatchDeps {
     /// Reads the published store.
     pub(crate) history: Arc<dyn HistorySource>,
+    pub(crate) disk_threads: DiskThreads,
     /// Clock for progress notifications.
     pub(crate) clock: Arc<dyn Clock>,
     /// Metrics of streams, watchers and events.
@@ -145,8 +149,8 @@ enum WatchInput {
     /// Queued once for each `Open`.
     Close(WatchStreamId),
     History(HistoryReadId, Result<HistoryChunk, HistoryError>, Option<MemoryReservation>),
-    /// A history read is waiting for memory.
-    HistoryWaiting(HistoryReadId),
+    /// A history read has to wait for memory.
+    HistoryWaiting(HistoryJob, PendingReservation),
     /// List the watchers in [`WATCHERS_PER_PAGE`] slots of the hub, starting at the given slot.
     ListWatchers(usize, oneshot::Sender<Option<WatcherPage>>),
     Stop,
@@ -200,14 +204,14 @@ struct StoreNotices {
     skipped_to: i64,
 }
 
-/// Creates the watch handle and both watch threads' [`Part`]s, which run until
-/// [`WatchHandle::stop`] is called.
-pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, [WatchHistoryReader; 2]) {
-    let WatchDeps { history, clock, stats, progress_interval, seed, hooks, memory } = deps;
-    // The senders keep the queues bounded: batches, commands and reads each have their own limit.
+/// Creates the watch handle, and the [`Part`]s of the `watch` and `watch-read` threads. They run
+/// until [`WatchHandle::stop`] is called.
+pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, JobRunner) {
+    let WatchDeps { history, disk_threads, clock, stats, progress_interval, seed, hooks, memory } =
+        deps;
+    // The senders keep the queue bounded: batches, commands and reads each have their own limit.
     let (inputs, input_queue) = bounded(usize::MAX);
-    let (reads, read_queue) = bounded(usize::MAX);
-    let (disk_reads, disk_read_queue) = bounded(usize::MAX);
+    let (cached_reads, cached_read_runner) = JobQueue::new();
     let state = Arc::new(SharedWatchState::default());
 
     let revision = history.revision();
@@ -216,18 +220,25 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, [WatchHistoryRead
     let small_response_bytes =
         hooks.tune(Tunable::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
 
+    let reader = Arc::new(HistoryReader {
+        history: Arc::clone(&history),
+        clock: Arc::clone(&clock),
+        budget: common_budget.clone(),
+        hooks: Arc::clone(&hooks),
+        hub_inputs: inputs.clone(),
+    });
+
     let worker = Arc::new(Mutex::new(HubWorker {
         hub: WatchHub::new(WatchHubConfig { revision, compact_revision, progress_interval, seed }),
         host: HubHost {
             memory: ResponseMemory::new(small_response_bytes as usize, common_budget.clone()),
             outboxes: BTreeMap::new(),
-            history: Arc::clone(&history),
-            reads,
-            disk_reads,
+            history,
+            jobs: HistoryJobs { reader, cached_reads, disk_threads, waiting_jobs: Vec::new() },
             stats: Arc::clone(&stats),
             hooks: Arc::clone(&hooks),
         },
-        clock: Arc::clone(&clock),
+        clock,
         stats: Arc::clone(&stats),
         shared: Arc::clone(&state),
     }));
@@ -248,14 +259,7 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, [WatchHistoryRead
     };
 
     let handle = WatchHandle { inner: Arc::new(inner) };
-    let readers = [read_queue, disk_read_queue].map(|reads| WatchHistoryReader {
-        history: Arc::clone(&history),
-        reads,
-        waiting_jobs: Vec::new(),
-        clock: Arc::clone(&clock),
-        watch_handle: handle.clone(),
-    });
-    (handle, WatchLoop { worker, inputs: input_queue }, readers)
+    (handle, WatchLoop { worker, inputs: input_queue }, cached_read_runner)
 }
 
 impl WatchHandle {
@@ -472,8 +476,7 @@ struct HubHost {
     outboxes: BTreeMap<WatchStreamId, OutboxSender>,
     memory: ResponseMemory,
     history: Arc<dyn HistorySource>,
-    reads: Sender<HistoryJob>,
-    disk_reads: Sender<HistoryJob>,
+    jobs: HistoryJobs,
     stats: Arc<Stats>,
     hooks: Arc<dyn RuntimeHooks>,
 }
@@ -535,12 +538,7 @@ impl WatchHost for HubHost {
         let mut outboxes = read.streams.iter().filter_map(|stream| self.outboxes.get(stream));
         let needs_copies = outboxes.any(|outbox| outbox.client.needs_copies);
         let memory_factor = if needs_copies { COPY_FACTOR } else { 1 };
-        let queue = match read.source {
-            RowSource::Cache => &self.reads,
-            RowSource::Disk => &self.disk_reads,
-        };
-        // The queue is open: the history thread exits only after this sender is dropped.
-        queue.force_send(HistoryJob { read, memory_factor });
+        self.jobs.start(HistoryJob { read, memory_factor }, None);
     }
 }
 
@@ -551,112 +549,6 @@ struct HubWorker {
     clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
     shared: Arc<SharedWatchState>,
-}
-
-struct HistoryJob {
-    read: HistoryRead,
-    /// The memory to reserve for a large revision, as a multiple of what the read itself needs.
-    memory_factor: usize,
-}
-
-/// The [`Part`] that reads old revisions for unsynced watchers, on its own thread. There is one for
-/// each [`RowSource`].
-pub(crate) struct WatchHistoryReader {
-    history: Arc<dyn HistorySource>,
-    reads: Receiver<HistoryJob>,
-    /// Reads of large revisions that are waiting for memory.
-    waiting_jobs: Vec<(HistoryJob, PendingReservation)>,
-    clock: Arc<dyn Clock>,
-    watch_handle: WatchHandle,
-}
-
-impl WatchHistoryReader {
-    /// Reads a chunk and passes it to the hub, unless the job has to wait for memory.
-    fn run_job(&mut self, job: HistoryJob, mut reservation: Option<MemoryReservation>) {
-        let view = match self.history.load_view() {
-            Ok(view) => view,
-            Err(error) => {
-                return self.complete_job(&job, Err(HistoryError::Failed(error.to_string())), None);
-            }
-        };
-
-        let budget = &self.watch_handle.inner.common_budget;
-        let result = loop {
-            let bytes_max = reservation.as_ref().map_or(UNRESERVED_BYTES_MAX, |reservation| {
-                reservation.bytes() / job.memory_factor
-            });
-            let needed_bytes = match read_chunk(&*view, &job.read, bytes_max) {
-                Ok(ChunkOutcome::NeedsMemory(bytes)) => bytes * job.memory_factor,
-                Ok(ChunkOutcome::Complete(chunk)) => break Ok(chunk),
-                Err(MvccError::Compacted) => {
-                    break Err(HistoryError::Compacted(self.history.compact_revision()));
-                }
-                Err(error) if error.is_read_failure() && job.read.source == RowSource::Cache => {
-                    break Err(HistoryError::NeedsDisk);
-                }
-                Err(error) => break Err(HistoryError::Failed(error.to_string())),
-            };
-
-            budget.budget().measure();
-            reservation = budget.try_reserve(MemoryAccount::Responses, needed_bytes);
-            if reservation.is_some() {
-                continue;
-            }
-            if job.read.is_divisible() {
-                // The hub divides the read, so that watchers of other keys do not have to wait.
-                break Err(revision_too_large_error());
-            }
-            self.watch_handle.send(WatchInput::HistoryWaiting(job.read.id));
-            self.waiting_jobs.push((job, budget.reserve(MemoryAccount::Responses, needed_bytes)));
-            return;
-        };
-        self.complete_job(&job, result, reservation);
-    }
-
-    fn complete_job(
-        &self,
-        job: &HistoryJob,
-        mut result: Result<HistoryChunk, HistoryError>,
-        reservation: Option<MemoryReservation>,
-    ) {
-        self.watch_handle.inner.hooks.intercept_history(&mut result);
-        self.watch_handle.send(WatchInput::History(job.read.id, result, reservation));
-    }
-}
-
-fn revision_too_large_error() -> HistoryError {
-    let reason = "mainstay: the events and previous values of one revision do not fit in the \
-                  memory limit (--limits=memory-bytes): watch fewer keys, without prev_kv, or \
-                  from a later revision";
-    HistoryError::Failed(reason.to_owned())
-}
-
-impl Part for WatchHistoryReader {
-    fn turn(&mut self) -> NextTurn {
-        if let Some(mut job) = self.reads.try_recv() {
-            let hooks = &self.watch_handle.inner.hooks;
-            job.read.revisions_max =
-                hooks.tune(Tunable::HistoryRevisions, job.read.revisions_max as u64) as usize;
-            self.run_job(job, None);
-        }
-
-        let mut cx = Context::from_waker(Waker::noop());
-        for (job, mut pending_reservation) in std::mem::take(&mut self.waiting_jobs) {
-            match Pin::new(&mut pending_reservation).poll(&mut cx) {
-                Poll::Pending => self.waiting_jobs.push((job, pending_reservation)),
-                Poll::Ready(Ok(reservation)) => self.run_job(job, Some(reservation)),
-                Poll::Ready(Err(_)) => {
-                    self.complete_job(&job, Err(revision_too_large_error()), None)
-                }
-            }
-        }
-        let is_waiting = !self.waiting_jobs.is_empty();
-        NextTurn::OnInput(is_waiting.then(|| self.clock.now() + CHECK_INTERVAL))
-    }
-
-    fn inbox(&self) -> &dyn Inbox {
-        &self.reads
-    }
 }
 
 /// The [`Part`] that runs the watch hub on the watch thread.
@@ -693,14 +585,15 @@ impl Part for WatchLoop {
             }
         }
 
+        host.jobs.poll_waiting_jobs();
         hub.tick(now, host);
         let has_more_work = hub.run_catch_up_step(host);
         let next_turn = if has_more_work {
             NextTurn::Now
         } else {
-            NextTurn::OnInput(
-                hub.next_deadline().into_iter().chain(host.memory.next_deadline()).min(),
-            )
+            let next_poll = (!host.jobs.waiting_jobs.is_empty()).then_some(now + CHECK_INTERVAL);
+            let deadlines = [hub.next_deadline(), host.memory.next_deadline(), next_poll];
+            NextTurn::OnInput(deadlines.into_iter().flatten().min())
         };
         worker.update_gauges();
         next_turn
@@ -751,7 +644,10 @@ impl HubWorker {
                 self.hub.complete_history_read(id, result, &mut self.host);
                 self.host.memory.chunk_reservation = None;
             }
-            WatchInput::HistoryWaiting(id) => self.hub.on_history_read_waiting(id),
+            WatchInput::HistoryWaiting(job, pending_reservation) => {
+                self.hub.on_history_read_waiting(job.read.id);
+                self.host.jobs.waiting_jobs.push((job, pending_reservation));
+            }
             WatchInput::ListWatchers(first_slot, reply_sender) => {
                 let client_name = |stream| self.host.outboxes.get(&stream)?.client.name.clone();
                 let with_client_name =

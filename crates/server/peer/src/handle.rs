@@ -3,13 +3,13 @@
 use std::io;
 
 use mainstay_member_runtime::{
-    MemberHandle, PeerFeatures, RequestError, SnapshotReceiver, TermReport,
+    DiskLane, MemberHandle, PeerFeatures, RequestError, SnapshotReceiver, TermReport,
 };
 use mainstay_raft::Message;
 use mainstay_types::{ClusterId, Index, MemberId, ServerVersion};
 
 use crate::local_raft::{
-    DbExportFuture, IncomingSnapshot, LocalRaft, PeerReceiveError, TermReportFuture,
+    DbExportFuture, DiskJobFuture, IncomingSnapshot, LocalRaft, PeerReceiveError, TermReportFuture,
 };
 
 impl LocalRaft for MemberHandle {
@@ -80,6 +80,14 @@ impl LocalRaft for MemberHandle {
 
     fn report_snapshot_sent(&self, member: MemberId, is_success: bool) {
         MemberHandle::report_snapshot_sent(self, member, is_success);
+    }
+
+    fn run_on_disk_thread(&self, job: Box<dyn FnOnce() + Send>) -> DiskJobFuture {
+        let handle = self.clone();
+        Box::pin(async move {
+            // The caller notices if the job is dropped.
+            let _ = MemberHandle::run_on_disk_thread(&handle, DiskLane::Member, job).await;
+        })
     }
 
     fn create_snapshot_file(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {

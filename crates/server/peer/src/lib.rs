@@ -16,6 +16,7 @@
 //! [`codec`] for the wire format.
 
 pub mod codec;
+mod disk_jobs;
 mod handle;
 mod handlers;
 mod headers;
@@ -38,7 +39,8 @@ mod url;
 
 pub use handlers::PeerHttpHandler;
 pub use local_raft::{
-    DbExportFuture, DonorError, IncomingSnapshot, LocalRaft, PeerReceiveError, TermReportFuture,
+    DbExportFuture, DiskJobFuture, DonorError, IncomingSnapshot, LocalRaft, PeerReceiveError,
+    TermReportFuture,
 };
 pub use options::PeerTransportOptions;
 pub use transport::{PeerTransport, PeerTransportStartError};

@@ -60,6 +60,11 @@ impl LocalRaft for IdleMember {
 
     fn report_snapshot_sent(&self, _: MemberId, _: bool) {}
 
+    fn run_on_disk_thread(&self, job: Box<dyn FnOnce() + Send>) -> crate::DiskJobFuture {
+        std::thread::spawn(job);
+        Box::pin(std::future::ready(()))
+    }
+
     fn create_snapshot_file(&self, _: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
         Err(io::ErrorKind::Unsupported.into())
     }

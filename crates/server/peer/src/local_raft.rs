@@ -26,10 +26,13 @@ pub type DbExportFuture = std::pin::Pin<Box<dyn Future<Output = Result<DbExport,
 /// The future returned by [`LocalRaft::term_report`].
 pub type TermReportFuture = std::pin::Pin<Box<dyn Future<Output = Result<TermReport, DonorError>>>>;
 
+/// The future returned by [`LocalRaft::run_on_disk_thread`].
+pub type DiskJobFuture = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// The local member, as seen by the transport.
 ///
 /// Only [`LocalRaft::create_snapshot_file`], the methods of [`IncomingSnapshot`], and
-/// [`LocalRaft::receive`] with a snapshot may block. The transport calls them on a blocking thread.
+/// [`LocalRaft::receive`] with a snapshot may block. The transport calls them on a disk thread.
 pub trait LocalRaft: Send + Sync + 'static {
     /// Returns the member's ID.
     fn member_id(&self) -> MemberId;
@@ -93,8 +96,11 @@ pub trait LocalRaft: Send + Sync + 'static {
     /// Reports whether a snapshot has reached `member`.
     fn report_snapshot_sent(&self, member: MemberId, is_success: bool);
 
-    /// Creates the file for the database that follows a `Snap` message. Called on a blocking
-    /// thread.
+    /// Runs `job` on a thread that may wait for the disk. The job is dropped instead if the member
+    /// has stopped, or if the future is dropped before the job starts.
+    fn run_on_disk_thread(&self, job: Box<dyn FnOnce() + Send>) -> DiskJobFuture;
+
+    /// Creates the file for the database that follows a `Snap` message. Called on a disk thread.
     ///
     /// # Errors
     /// Fails on a disk error, or if the member rejects the snapshot.
@@ -104,7 +110,7 @@ pub trait LocalRaft: Send + Sync + 'static {
     fn report_removed(&self);
 }
 
-/// A database file that is being received on a blocking thread.
+/// A database file that is being received. It is used and dropped on disk threads.
 ///
 /// Dropping it without calling [`IncomingSnapshot::finish`] removes the file.
 pub trait IncomingSnapshot: Send {

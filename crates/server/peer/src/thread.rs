@@ -51,10 +51,6 @@ impl TransportThread {
                     }
                 }
             });
-
-            drop(local_set);
-            // Do not wait for blocking file reads that are still in progress.
-            runtime.shutdown_background();
         })?;
 
         Ok((TransportThread(task_sender), ThreadHandle { stop_sender, join_handle }))

@@ -3,11 +3,10 @@
 
 use std::sync::Arc;
 
-use mainstay_mvcc::View;
+use mainstay_mvcc::{MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request as TxnOp;
 
-use crate::ApplyError;
 use crate::deferred::DeferredReads;
 use crate::txn::{self, ResponseReads};
 
@@ -18,7 +17,7 @@ use crate::txn::{self, ResponseReads};
 pub fn execute_range(
     view: Arc<View>,
     request: &pb::RangeRequest,
-) -> Result<(pb::RangeResponse, DeferredReads), ApplyError> {
+) -> Result<(pb::RangeResponse, DeferredReads), MvccError> {
     let mut reads = ResponseReads::new(true);
     let response = reads.defer(&*view, request)?;
     Ok((response, DeferredReads::new(reads.deferred, view)))
@@ -35,7 +34,7 @@ pub fn execute_range(
 pub fn execute_read_only_txn(
     view: Arc<View>,
     request: &pb::TxnRequest,
-) -> Result<(pb::TxnResponse, DeferredReads), ApplyError> {
+) -> Result<(pb::TxnResponse, DeferredReads), MvccError> {
     assert!(is_read_only(request), "a transaction that writes goes through the log");
     let mut reads = ResponseReads::new(true);
     let response = txn::execute_read_only_txn(&*view, request, &mut reads)?;

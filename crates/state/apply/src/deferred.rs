@@ -47,10 +47,13 @@ impl DeferredReads {
     }
 
     /// Switches to a newer view, unless a compaction has removed what one of the reads needs.
-    pub fn switch_view(&mut self, view: Arc<View>) {
-        if self.reads.iter().all(|read| view.can_serve(&read.query)) {
+    /// Returns whether it has switched.
+    pub fn switch_view(&mut self, view: Arc<View>) -> bool {
+        let can_switch = self.reads.iter().all(|read| view.can_serve(&read.query));
+        if can_switch {
             self.view = view;
         }
+        can_switch
     }
 
     /// Returns how many keys [`ResponseEncoder::new`] may examine, or `None` if selecting keys

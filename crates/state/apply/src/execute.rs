@@ -86,7 +86,7 @@ impl StateMachine {
 
         context.counts.ranges += 1;
         let reply = self.store.write().range(request).map_err(ApplyError::from)?;
-        Ok(ApplyReply::Range(to_range_response(reply)?))
+        Ok(ApplyReply::Range(to_range_response(reply).map_err(ApplyError::from)?))
     }
 
     fn start_compaction(

@@ -11,13 +11,16 @@ use mainstay_types::{KeyRange, LeaseId, Revision};
 use crate::ApplyError;
 use crate::txn::{DeletedRange, KeySpaceReader, KeySpaceWriter, response_header};
 
+/// Converts an error of the applier, whose reads always wait for the disk.
 impl From<MvccError> for ApplyError {
     fn from(error: MvccError) -> ApplyError {
         match error {
             MvccError::Compacted => ApplyError::Compacted,
             MvccError::FutureRevision => ApplyError::FutureRevision,
             storage_error @ (MvccError::IndexUnloaded
+            | MvccError::NotCached
             | MvccError::Backend(_)
+            | MvccError::Undecodable(_)
             | MvccError::Row { .. }) => ApplyError::Storage(storage_error.to_string()),
         }
     }
@@ -56,7 +59,7 @@ impl KeySpaceReader for KeySpaceTxn<'_> {
         self.txn.key_index().sizes(range)
     }
 
-    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
+    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, MvccError> {
         to_range_response(self.txn.range(request)?)
     }
 
@@ -64,20 +67,20 @@ impl KeySpaceReader for KeySpaceTxn<'_> {
         self.leases.contains(lease)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
-        Ok(self.txn.get(key)?)
+    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, MvccError> {
+        self.txn.get(key)
     }
 
-    fn get_revisions(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
-        Ok(self.txn.get_revisions(key))
+    fn get_revisions(&self, key: &[u8]) -> Option<KeyValue> {
+        self.txn.get_revisions(key)
     }
 
     fn all_keys_match(
         &self,
         range: &KeyRange,
         predicate: &mut dyn FnMut(&KeyValue) -> bool,
-    ) -> Result<Option<bool>, ApplyError> {
-        Ok(self.txn.all_match(range, predicate)?)
+    ) -> Result<Option<bool>, MvccError> {
+        self.txn.all_match(range, predicate)
     }
 }
 
@@ -129,7 +132,7 @@ impl KeySpaceReader for View {
         self.key_index().sizes(range)
     }
 
-    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
+    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, MvccError> {
         to_range_response(View::range(self, request)?)
     }
 
@@ -138,32 +141,32 @@ impl KeySpaceReader for View {
         false
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
-        Ok(View::get(self, key)?)
+    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, MvccError> {
+        View::get(self, key)
     }
 
-    fn get_revisions(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
-        Ok(View::get_revisions(self, key))
+    fn get_revisions(&self, key: &[u8]) -> Option<KeyValue> {
+        View::get_revisions(self, key)
     }
 
     fn all_keys_match(
         &self,
         range: &KeyRange,
         predicate: &mut dyn FnMut(&KeyValue) -> bool,
-    ) -> Result<Option<bool>, ApplyError> {
-        Ok(View::all_match(self, range, predicate)?)
+    ) -> Result<Option<bool>, MvccError> {
+        View::all_match(self, range, predicate)
     }
 }
 
 /// Builds a range response by decoding the stored rows. Keys and values are copied, because a
 /// small row may keep a large page in memory.
-pub(crate) fn to_range_response(reply: RangeReply) -> Result<pb::RangeResponse, ApplyError> {
+pub(crate) fn to_range_response(reply: RangeReply) -> Result<pb::RangeResponse, MvccError> {
     let kvs = reply
         .kvs
         .into_iter()
         .map(|row| KeyValue::decode(&row[..]))
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| ApplyError::Storage(format!("a row is damaged: {error}")))?;
+        .map_err(MvccError::Undecodable)?;
     let header = response_header(reply.revision);
     Ok(pb::RangeResponse { header, kvs, more: reply.more, count: reply.count })
 }

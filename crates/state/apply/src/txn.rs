@@ -8,7 +8,7 @@
 //! Large reads for the response are [deferred](crate::deferred).
 
 use bytes::Bytes;
-use mainstay_mvcc::{KeySizes, RangeQuery};
+use mainstay_mvcc::{KeySizes, MvccError, RangeQuery};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
@@ -40,23 +40,23 @@ pub(crate) trait KeySpaceReader {
     fn sizes(&self, range: &KeyRange) -> KeySizes;
 
     /// Executes a range request.
-    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError>;
+    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, MvccError>;
 
     /// Returns whether a lease exists. Only puts need this check.
     fn has_lease(&self, lease: LeaseId) -> bool;
 
     /// Returns the current value of a key.
-    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError>;
+    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, MvccError>;
 
     /// Returns the current revisions and version of a key. The value and the lease may be missing.
-    fn get_revisions(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError>;
+    fn get_revisions(&self, key: &[u8]) -> Option<KeyValue>;
 
     /// Returns whether `predicate` holds for every key in the range, or `None` if it has no keys.
     fn all_keys_match(
         &self,
         range: &KeyRange,
         predicate: &mut dyn FnMut(&KeyValue) -> bool,
-    ) -> Result<Option<bool>, ApplyError>;
+    ) -> Result<Option<bool>, MvccError>;
 }
 
 /// The result of [`KeySpaceWriter::delete_range`].
@@ -106,7 +106,7 @@ impl ResponseReads {
         &mut self,
         key_space: &impl KeySpaceReader,
         request: &pb::RangeRequest,
-    ) -> Result<pb::RangeResponse, ApplyError> {
+    ) -> Result<pb::RangeResponse, MvccError> {
         let response =
             key_space.range(&pb::RangeRequest { count_only: true, ..request.clone() })?;
         if response.count > 0 && !request.count_only {
@@ -124,7 +124,7 @@ impl ResponseReads {
         &mut self,
         key_space: &impl KeySpaceReader,
         request: &pb::RangeRequest,
-    ) -> Result<pb::RangeResponse, ApplyError> {
+    ) -> Result<pb::RangeResponse, MvccError> {
         if !self.is_local {
             let header = response_header(key_space.revision());
             Ok(pb::RangeResponse { header, ..Default::default() })
@@ -141,7 +141,7 @@ impl ResponseReads {
         key_space: &impl KeySpaceReader,
         key: &Bytes,
         range_end: &Bytes,
-    ) -> Result<bool, ApplyError> {
+    ) -> Result<bool, MvccError> {
         if !self.is_local {
             return Ok(false);
         }
@@ -229,18 +229,21 @@ pub(crate) fn execute_read_only_txn(
     key_space: &impl KeySpaceReader,
     request: &pb::TxnRequest,
     reads: &mut ResponseReads,
-) -> Result<pb::TxnResponse, ApplyError> {
+) -> Result<pb::TxnResponse, MvccError> {
     let mut comparison_results = Vec::new();
     evaluate_comparisons(key_space, request, &mut comparison_results)?;
-    validate_ops(key_space, request, &mut comparison_results.iter())?;
-
     let succeeded = comparison_results[0];
-    let ops = if succeeded { &request.success } else { &request.failure };
-    let mut responses = Vec::with_capacity(ops.len());
-    for op in ops {
-        let Some(TxnOp::RequestRange(range)) = &op.request else {
-            unreachable!("the caller checked that the transaction is read-only");
-        };
+
+    let ranges = selected_branch(request, succeeded).iter().map(|op| match &op.request {
+        Some(TxnOp::RequestRange(range)) => range,
+        _ => unreachable!("the caller checked that the transaction is read-only"),
+    });
+    for range in ranges.clone() {
+        check_read_revision(key_space, range.revision)?;
+    }
+
+    let mut responses = Vec::with_capacity(ranges.len());
+    for range in ranges {
         reads.op_number += 1;
         responses.push(to_response_op(Response::ResponseRange(reads.range(key_space, range)?)));
     }
@@ -267,7 +270,7 @@ fn evaluate_comparisons(
     key_space: &impl KeySpaceReader,
     txn: &pb::TxnRequest,
     comparison_results: &mut Vec<bool>,
-) -> Result<(), ApplyError> {
+) -> Result<(), MvccError> {
     let pb::TxnRequest { compare: comparisons, success: _, failure: _ } = txn;
     let mut succeeded = true;
     for compare in comparisons {
@@ -289,14 +292,14 @@ fn evaluate_comparisons(
 fn evaluate_compare(
     key_space: &impl KeySpaceReader,
     compare: &pb::Compare,
-) -> Result<bool, ApplyError> {
+) -> Result<bool, MvccError> {
     // `kv_satisfies_compare` reads the operator and the operand.
     let pb::Compare { key, range_end, target, result: _, target_union: _ } = compare;
     if range_end.is_empty() {
         // These targets are available from the key index, without reading the row.
         let indexed_targets = [CompareTarget::Create, CompareTarget::Mod, CompareTarget::Version];
         let current_kv = match CompareTarget::try_from(*target) {
-            Ok(target) if indexed_targets.contains(&target) => key_space.get_revisions(key)?,
+            Ok(target) if indexed_targets.contains(&target) => key_space.get_revisions(key),
             _ => key_space.get(key)?,
         };
         return Ok(match current_kv {
@@ -383,15 +386,15 @@ fn validate_ops<'p>(
 
 /// Checks a requested revision like etcd's `checkRange`. A negative revision counts as compacted
 /// here, although a range request outside of a transaction treats it as the current revision.
-fn check_read_revision(key_space: &impl KeySpaceReader, revision: i64) -> Result<(), ApplyError> {
+fn check_read_revision(key_space: &impl KeySpaceReader, revision: i64) -> Result<(), MvccError> {
     if revision == 0 {
         return Ok(());
     }
     if revision > key_space.revision() {
-        return Err(ApplyError::FutureRevision);
+        return Err(MvccError::FutureRevision);
     }
     if revision < key_space.compact_revision() {
-        return Err(ApplyError::Compacted);
+        return Err(MvccError::Compacted);
     }
     Ok(())
 }
@@ -458,7 +461,7 @@ fn read_prev_kv_if_needed(
 ) -> Result<Option<KeyValue>, ApplyError> {
     put.prev_kv = put.prev_kv && reads.request_prev_kvs(key_space, &put.key, &Bytes::new())?;
     if put.ignore_value || put.ignore_lease || put.prev_kv {
-        return key_space.get(&put.key);
+        return Ok(key_space.get(&put.key)?);
     }
     Ok(None)
 }

@@ -1,6 +1,7 @@
 //! The error type of the key-value store.
 
-use mainstay_backend::BackendError;
+use mainstay_backend::{BackendError, bolt};
+use mainstay_proto::prost::DecodeError;
 
 /// An error from the key-value store. Messages match etcd's where it has an equivalent error.
 #[derive(Debug, thiserror::Error)]
@@ -14,9 +15,16 @@ pub enum MvccError {
     /// There is no view, because the key index was unloaded to make room for that of a snapshot.
     #[error("mainstay: this member is installing a snapshot: retry, or use another member")]
     IndexUnloaded,
+    /// A row is not in the page cache, and the calling thread must not wait for the disk. The read
+    /// has to be repeated on a thread that may.
+    #[error("a row is not cached")]
+    NotCached,
     /// The disk failed, or the database is damaged.
     #[error(transparent)]
-    Backend(#[from] BackendError),
+    Backend(BackendError),
+    /// A row is not an encoded key-value pair.
+    #[error("a row is damaged: {0}")]
+    Undecodable(DecodeError),
     /// The row of a revision in the index is missing or unreadable.
     #[error("the row of revision {revision} is {problem}: the database is damaged")]
     Row {
@@ -27,9 +35,11 @@ pub enum MvccError {
     },
 }
 
-impl MvccError {
-    /// Returns whether the database's file could not be read.
-    pub fn is_read_failure(&self) -> bool {
-        matches!(self, MvccError::Backend(_))
+impl From<BackendError> for MvccError {
+    fn from(error: BackendError) -> MvccError {
+        match error {
+            BackendError::Bolt(bolt::Error::NotCached) => MvccError::NotCached,
+            error => MvccError::Backend(error),
+        }
     }
 }

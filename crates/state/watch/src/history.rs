@@ -3,8 +3,9 @@
 //! Watchers that need about the same revisions share a chunk. A chunk comes from the recent batches
 //! in memory if possible. Otherwise the hub asks its host to read the chunk from the store.
 //!
-//! A read first uses only the page cache. Watchers that need the disk queue up for it, and get one
-//! read at a time, so that they delay nobody else.
+//! A read first uses only the page cache. Watchers that need the disk queue up for it, so that they
+//! delay nobody else. Live watchers that only lack a previous value have a queue of their own, in
+//! which no replay is ahead of them.
 //!
 //! A shared read that fails is repeated for each half of its watchers, so that a watcher is only
 //! ever canceled because of its own events.
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use mainstay_types::KeyRange;
 use mainstay_types::limits::{
     WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX, WATCH_CATCHUP_WATCHERS_MAX,
-    WATCH_HISTORY_READS_MAX,
+    WATCH_HISTORY_READS_MAX, WATCH_LIVE_DISK_READS_MAX, WATCH_REPLAY_DISK_READS_MAX,
 };
 
 use crate::event::{EventBatch, EventKind, NeedsHistory, SharedEventBatch};
@@ -55,7 +56,27 @@ pub enum RowSource {
     /// Only in the page cache. Otherwise, the read fails with [`HistoryError::NeedsDisk`].
     Cache,
     /// Also on the disk, however long that takes.
-    Disk,
+    Disk(DiskQueue),
+}
+
+/// The queues of the watchers that wait for the disk. Neither delays the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskQueue {
+    /// Watchers that were synced until the previous value of a new event was not cached.
+    Live,
+    /// All others.
+    Replay,
+}
+
+impl DiskQueue {
+    const ALL: [DiskQueue; 2] = [DiskQueue::Live, DiskQueue::Replay];
+
+    fn running_reads_max(self) -> usize {
+        match self {
+            DiskQueue::Live => WATCH_LIVE_DISK_READS_MAX,
+            DiskQueue::Replay => WATCH_REPLAY_DISK_READS_MAX,
+        }
+    }
 }
 
 /// What the watchers of a [`HistoryRead`] need of an event.
@@ -162,8 +183,8 @@ struct PendingRead {
 #[derive(Default)]
 pub(crate) struct CatchUpState {
     pending_reads: BTreeMap<HistoryReadId, PendingRead>,
-    /// The watchers of reads that need the disk and have not started, oldest first.
-    disk_queue: VecDeque<Vec<WaitingWatcher>>,
+    /// For each [`DiskQueue`], the watchers of the reads that have not started, oldest first.
+    disk_queues: [VecDeque<Vec<WaitingWatcher>>; DiskQueue::ALL.len()],
     /// The revision at which the search for lagging watchers resumes, so that they are served
     /// round-robin.
     round_robin_revision: i64,
@@ -181,7 +202,7 @@ impl WatchHub {
     /// Does a bounded amount of work for lagging watchers. Returns whether more may remain.
     pub fn run_catch_up_step(&mut self, host: &mut dyn WatchHost) -> bool {
         self.process_ready_progress_requests(host);
-        self.start_next_disk_read(host);
+        self.start_disk_reads(host);
 
         let Some(start_revision) = self.choose_start_revision() else { return false };
         let slots = self.take_unsynced_watchers(start_revision);
@@ -218,13 +239,20 @@ impl WatchHub {
         result: Result<HistoryChunk, HistoryError>,
         host: &mut dyn WatchHost,
     ) {
-        let PendingRead { waiters, is_divisible, .. } =
+        let PendingRead { waiters, is_divisible, source, .. } =
             self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
-        let slots = self.remaining_slots(&waiters);
+        let mut slots = self.remaining_slots(&waiters);
 
         match result.and_then(HistoryChunk::validate) {
             Ok(chunk) => {
                 let HistoryChunk { batches, next_revision } = chunk;
+                if source != RowSource::Cache {
+                    // The disk is too slow for these watchers to wait until the others reach them.
+                    let is_ahead =
+                        |slot: &mut u32| self.watcher(*slot).next_revision >= next_revision;
+                    let slots_ahead = slots.extract_if(.., is_ahead).collect();
+                    self.start_shared_history_read(slots_ahead, RowSource::Cache, host);
+                }
                 let mut batches: Vec<SharedEventBatch> =
                     batches.into_iter().map(SharedEventBatch::from_history).collect();
                 self.deliver_chunk(&slots, &mut batches, next_revision, host);
@@ -235,7 +263,7 @@ impl WatchHub {
                     self.assign_watcher_phase(slot, host);
                 }
             }
-            Err(HistoryError::NeedsDisk) => self.queue_for_disk(waiters),
+            Err(HistoryError::NeedsDisk) => self.queue_for_disk(slots),
             Err(HistoryError::Failed(_)) if is_divisible => {
                 let (first_half, second_half) = slots.split_at(slots.len() / 2);
                 self.start_shared_history_read(first_half.to_vec(), RowSource::Cache, host);
@@ -249,7 +277,7 @@ impl WatchHub {
             }
         }
 
-        self.start_next_disk_read(host);
+        self.start_disk_reads(host);
         self.clear_recent_batches_if_unused();
         // Respond to progress requests while the watchers are synced. If the next published batch
         // skips revisions, they will lag again.
@@ -270,22 +298,36 @@ impl WatchHub {
             .collect()
     }
 
-    fn queue_for_disk(&mut self, waiters: Vec<WaitingWatcher>) {
-        let mut disk_queue = std::mem::take(&mut self.catch_up.disk_queue);
-        disk_queue.push_back(waiters);
-        // While the disk hangs, clients may create and cancel any number of watchers.
-        if disk_queue.len() > 2 * self.lagging_count {
-            disk_queue.retain(|waiters| !self.remaining_slots(waiters).is_empty());
-        }
-        self.catch_up.disk_queue = disk_queue;
+    fn queue_for_disk(&mut self, slots: impl IntoIterator<Item = u32>) {
+        let is_live = |slot: &u32| self.watcher(*slot).lags_for_prev_kv;
+        let (live_slots, replaying_slots) = slots.into_iter().partition(is_live);
+        self.push_to_disk_queue(DiskQueue::Live, live_slots);
+        self.push_to_disk_queue(DiskQueue::Replay, replaying_slots);
     }
 
-    fn start_next_disk_read(&mut self, host: &mut dyn WatchHost) {
-        while self.catch_up.count_running_reads(RowSource::Disk) == 0
-            && let Some(waiters) = self.catch_up.disk_queue.pop_front()
-        {
-            let slots = self.remaining_slots(&waiters);
-            self.start_shared_history_read(slots, RowSource::Disk, host);
+    fn push_to_disk_queue(&mut self, queue: DiskQueue, slots: Vec<u32>) {
+        if slots.is_empty() {
+            return;
+        }
+
+        let mut reads = std::mem::take(&mut self.catch_up.disk_queues[queue as usize]);
+        reads.push_back(self.to_waiters(slots));
+        // While the disk hangs, clients may create and cancel any number of watchers.
+        if reads.len() > 2 * self.lagging_count {
+            reads.retain(|waiters| !self.remaining_slots(waiters).is_empty());
+        }
+        self.catch_up.disk_queues[queue as usize] = reads;
+    }
+
+    fn start_disk_reads(&mut self, host: &mut dyn WatchHost) {
+        for queue in DiskQueue::ALL {
+            let source = RowSource::Disk(queue);
+            while self.catch_up.count_running_reads(source) < queue.running_reads_max()
+                && let Some(waiters) = self.catch_up.disk_queues[queue as usize].pop_front()
+            {
+                let slots = self.remaining_slots(&waiters);
+                self.start_shared_history_read(slots, source, host);
+            }
         }
     }
 
@@ -467,9 +509,7 @@ impl WatchHub {
             }
         }
 
-        if !unserved_slots.is_empty() {
-            self.queue_for_disk(self.to_waiters(unserved_slots));
-        }
+        self.queue_for_disk(unserved_slots);
     }
 }
 

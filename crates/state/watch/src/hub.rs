@@ -152,7 +152,7 @@ pub(crate) struct Watcher {
     sent_revision: i64,
     pub(crate) phase: WatcherPhase,
     /// Whether the watcher fell behind because a previous value was not at hand.
-    lags_for_prev_kv: bool,
+    pub(crate) lags_for_prev_kv: bool,
     /// Distinguishes the watcher from a later one in the same slot.
     pub(crate) serial: u64,
     /// Number of watchers that the stream has created before this one.

@@ -75,7 +75,9 @@ mod response;
 mod tail;
 
 pub use event::{EventBatch, EventKind, NeedsHistory, WatchEvent};
-pub use history::{EventDemand, HistoryChunk, HistoryError, HistoryRead, HistoryReadId, RowSource};
+pub use history::{
+    DiskQueue, EventDemand, HistoryChunk, HistoryError, HistoryRead, HistoryReadId, RowSource,
+};
 pub use hub::{
     CreateWatcher, WatchCounts, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchStreamId,
     WatcherState,

@@ -16,6 +16,10 @@ pub enum Error {
         /// The underlying I/O error.
         source: io::Error,
     },
+    /// A page is not in the page cache, and the calling thread must not wait for the disk. Nothing
+    /// is wrong with the file, and a thread that may wait can repeat the read.
+    #[error("a page is not cached")]
+    NotCached,
     /// The disk has no space for a commit. No page in use is changed, and the caller may retry.
     #[error("{}: no space for {bytes} bytes: {source}", path.display())]
     Full {

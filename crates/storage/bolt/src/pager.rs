@@ -126,6 +126,9 @@ impl Pager {
     fn read_with(&self, read: ReadAt, id: u64, buf: &mut [u8]) -> Result<()> {
         let offset = self.offset(id);
         let Err(source) = read(&*self.file, offset, buf) else { return Ok(()) };
+        if source.kind() == io::ErrorKind::WouldBlock {
+            return Err(Error::NotCached);
+        }
 
         let error =
             self.disk_error(format!("read of {} bytes at offset {offset}", buf.len()), source);

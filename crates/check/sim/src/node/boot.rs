@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mainstay_apply::StateMachine;
 use mainstay_env::{Disk, Rng as _};
-use mainstay_member_runtime::simulation::{MemberEnvironment, SimulatedMember};
+use mainstay_member_runtime::simulation::{MemberEnvironment, SimulatedMember, may_wait_for_disk};
 use mainstay_member_runtime::{BootHooks, BootedMember, Bootstrap, RuntimeOptions};
 use mainstay_mvcc::{StoreLoader, View};
 use mainstay_raft::Entry;
@@ -26,6 +26,9 @@ use super::{ExitReason, Node, NodeEvent, RunningNode, chunked_ranges, defrag};
 use crate::bug::Bug;
 use crate::ctx::SimContext;
 use crate::plan::{LEASE_CHECKPOINT_INTERVAL, RunPlan, SECOND};
+
+/// How rarely a read misses the page cache. A response or a chunk of history takes several reads.
+const CACHE_MISS_ONE_IN: u64 = 4;
 
 /// Builds the runtime options of a member from the plan.
 pub(super) fn member_options(plan: &RunPlan, id: MemberId, bootstrap: Bootstrap) -> RuntimeOptions {
@@ -308,6 +311,7 @@ impl Node {
         let applied_index = booted_member.applied_index;
         let unapplied_bytes = booted_member.raft_node.memory_usage().unapplied;
 
+        self.disk.miss_page_cache(CACHE_MISS_ONE_IN, may_wait_for_disk);
         let (member, parts) = SimulatedMember::new(options, environment, booted_member);
         *observer.handle.lock() = Some(member.handle.clone());
         if ctx.has_bug(Bug::CountdownDuringStart) {

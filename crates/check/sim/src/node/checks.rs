@@ -46,6 +46,9 @@ impl RunningNode {
             }
             Observation::LeaderKnown => self.proposals.record_leader_known(ctx, self.clock.now()),
             Observation::LogRead => ctx.stats.increment("reads of the log files for a follower"),
+            Observation::HistoryNotCached => {
+                ctx.stats.increment("history that missed the page cache")
+            }
             Observation::MaintenanceUnderOverload => {
                 ctx.stats.increment("maintenance under overload")
             }

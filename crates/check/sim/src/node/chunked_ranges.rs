@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use mainstay_env::Rng as _;
+use mainstay_member_runtime::simulation::without_waiting_for_disk;
 use mainstay_mvcc::{MvccError, RangeChunks, RangeReply};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
@@ -89,7 +90,14 @@ impl RunningNode {
         ctx.stats.add("pieces read behind a snapshot", spans_snapshot.into());
 
         let chunk_size = pick(&mut ctx.rng, &[1, 100]);
-        list.reply.kvs.extend(list.chunks.read(chunk_size)?);
+        let kvs = match without_waiting_for_disk(|| list.chunks.read(chunk_size)) {
+            Err(MvccError::NotCached) => {
+                ctx.stats.increment("pieces that missed the page cache");
+                list.chunks.read(chunk_size)?
+            }
+            result => result?,
+        };
+        list.reply.kvs.extend(kvs);
         if list.chunks.remaining_keys() > 0 {
             return Ok(Some(list));
         }

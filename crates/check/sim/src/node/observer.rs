@@ -62,6 +62,8 @@ pub(super) enum Observation {
     SnapshotTaken,
     /// Raft received entries that were read from the WAL for a lagging follower.
     LogRead,
+    /// A history read for watchers has missed the page cache.
+    HistoryNotCached,
     Ignored(MemberId, StepError),
     Applied(Entry, Option<Batch>),
     MemberAdded(Box<Member>),
@@ -231,9 +233,8 @@ impl RuntimeHooks for RuntimeObserver {
         if let Some(bug) = &self.planted_bug {
             bug.lock().intercept_history(result);
         }
-        // A simulated disk has no page cache to miss.
-        if self.rng.lock().one_in(8) {
-            *result = Err(HistoryError::NeedsDisk);
+        if matches!(result, Err(HistoryError::NeedsDisk)) {
+            self.record(Observation::HistoryNotCached);
         }
     }
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use mainstay_env::{Clock as _, Rng as _};
-use mainstay_member_runtime::simulation::{NextTurn, Part, PartName};
+use mainstay_member_runtime::simulation::{NextTurn, Part, PartName, without_waiting_for_disk};
 
 use super::{NodeEvent, RunningNode};
 use crate::bug::Bug;
@@ -87,7 +87,7 @@ impl RunningNode {
             PartName::Committer | PartName::LogRead | PartName::CompactHash | PartName::Index => {
                 ctx.rng.below(20 * MS)
             }
-            PartName::WatchRead | PartName::WatchDisk | PartName::Background => {
+            PartName::WatchRead | PartName::Disk(_) | PartName::Background => {
                 ctx.rng.below(500 * MS)
             }
         }
@@ -187,7 +187,11 @@ impl RunningNode {
 
         let thread = &mut self.threads[thread_index];
         thread.is_runnable = false;
-        thread.next_turn = thread.part.turn();
+        thread.next_turn = if name.may_wait_for_disk() {
+            thread.part.turn()
+        } else {
+            without_waiting_for_disk(|| thread.part.turn())
+        };
 
         // Like a real thread, discard earlier wake-ups and recheck the inbox before sleeping.
         thread.part.inbox().take_wakeup();

@@ -12,7 +12,7 @@ const SEEDS: std::ops::Range<u64> = 210..250;
 const EXTRA_SEEDS_MAX: u64 = 260;
 
 /// Counters that must be nonzero, to prove that the seeds exercise the situations they should test.
-const REQUIRED_EVENTS: [&str; 48] = [
+const REQUIRED_EVENTS: [&str; 50] = [
     "members stopped for lost entries",
     "members stopped for divergence",
     "fault: thread stalled",
@@ -38,6 +38,8 @@ const REQUIRED_EVENTS: [&str; 48] = [
     "starts from a checkpoint of the index",
     "pieces read behind a compaction",
     "pieces read behind a snapshot",
+    "pieces that missed the page cache",
+    "history that missed the page cache",
     "members joined",
     "members removed",
     "leases expired",

@@ -5,13 +5,11 @@
 
 use mainstay_apply::check::InvalidRequestError;
 use mainstay_apply::{ApplyError, AuthError};
-use mainstay_backend::{BackendError, bolt};
 use mainstay_grpc::{Code, Status, errors, failover};
 use mainstay_member_runtime::RequestError;
 use mainstay_membership::MembershipChangeError;
 use mainstay_membership::reconfigure::ReconfigCheckError;
 use mainstay_membership::versions::DowngradeError;
-use mainstay_mvcc::MvccError;
 
 /// An error that is reported to clients as a gRPC status.
 pub(crate) trait IntoStatus {
@@ -125,28 +123,6 @@ impl IntoStatus for ApplyError {
             ApplyError::Storage(_) => return unknown_status(&self),
         };
         etcd_error.status()
-    }
-}
-
-impl IntoStatus for MvccError {
-    fn into_status(self) -> Status {
-        match self {
-            MvccError::Compacted => errors::COMPACTED.status(),
-            MvccError::FutureRevision => errors::FUTURE_REV.status(),
-            MvccError::IndexUnloaded => Status::new(Code::Unavailable, self.to_string()),
-            MvccError::Row { .. }
-            | MvccError::Backend(BackendError::Bolt(bolt::Error::Damaged { .. })) => Status::new(
-                Code::DataLoss,
-                format!("etcdserver: {self}; `etcdutl repair` reports what can be recovered"),
-            ),
-            MvccError::Backend(_) => unknown_status(&self),
-        }
-    }
-}
-
-impl IntoStatus for BackendError {
-    fn into_status(self) -> Status {
-        unknown_status(&self)
     }
 }
 

@@ -207,7 +207,7 @@ async fn read_one_key(member: &LocalMember, is_serializable: bool) -> Result<(),
             serializable: is_serializable,
             ..RangeRequest::default()
         };
-        member.probe_range(&request)
+        member.probe_range(request).await
     };
 
     let timeout = member.request_timeout();

@@ -25,10 +25,7 @@ impl Shard {
     /// Fails if the Tokio runtime cannot be built.
     pub(crate) fn run(self, make_context: impl FnOnce() -> ShardContext) -> std::io::Result<()> {
         mainstay_env_os::never_wait_for_disk();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .thread_name("disk")
-            .build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.spawn(mainstay_env_os::heap::collect_on_request());
         let local_set = LocalSet::new();
         let shard_future =

@@ -27,7 +27,7 @@ use super::range::{
     decode_key, encode_range, encoded_range_len, has_default_order, has_revision_filter,
 };
 use super::response_build::{BuildError, ResponseBuild};
-use super::response_chunks::VIEW_REFRESH_INTERVAL;
+use super::view_deadline::{VIEW_REFRESH_INTERVAL, refuse_stale_response, stale_view_timeout};
 use crate::api::{IntoStatus, RequestMessages, ResponseSink, RpcCall};
 use crate::authz::{self, Authorized, Caller};
 use crate::local_member::{KeyReadError, LocalMember};
@@ -90,7 +90,7 @@ impl Services {
                     self.record_range(start, false);
                     return Err(status);
                 }
-                Err(KeyReadError::NoView | KeyReadError::NeedsDisk) => {}
+                Err(KeyReadError::NoView | KeyReadError::NotCached) => {}
             }
         }
 
@@ -348,12 +348,16 @@ impl Services {
         };
 
         let mut build = pin!(self.build_response(call, attempt));
+        let limits = call.client.memory_budget().limits();
+        let mut view_refresh_time = Instant::now();
         let result = loop {
             if let Ok(result) = tokio::time::timeout(VIEW_REFRESH_INTERVAL, &mut build).await {
                 break result;
             }
-            if let Ok(view) = self.member().view() {
-                reads.lock().switch_view(view);
+            if self.member().view().is_ok_and(|view| reads.lock().switch_view(view)) {
+                view_refresh_time = Instant::now();
+            } else if view_refresh_time.elapsed() > stale_view_timeout(limits) {
+                break Err(refuse_stale_response(limits));
             }
         };
         let response = result.map_err(|status| {

@@ -6,8 +6,8 @@ use std::time::Instant;
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status, errors};
-use mainstay_limits::Limit;
-use mainstay_member_runtime::{DbCopy, DiskState};
+use mainstay_limits::{ClientLimits, Limit};
+use mainstay_member_runtime::{DbCopy, DiskLane, DiskState};
 use mainstay_membership::{ClusterDowngrade, versions};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::SNAPSHOT_BLOB_BYTES;
@@ -16,12 +16,13 @@ use pb::downgrade_request::DowngradeAction;
 
 use super::Services;
 use super::codec::{decode, encode};
+use super::view_deadline::stale_view_timeout;
 use crate::api::{IntoStatus, ResponseSink, RpcCall};
 use crate::authz::{Authorized, Caller};
-use crate::local_member::DISK_FULL_MESSAGE;
+use crate::local_member::{DISK_FULL_MESSAGE, LocalMember};
 use crate::metrics::RequestKind;
 
-/// Number of snapshot blobs that are read and hashed per background job.
+/// Number of snapshot blobs that are read and hashed per job.
 const BLOBS_PER_READ: usize = 16;
 
 impl Services {
@@ -270,14 +271,17 @@ impl Services {
             "sending database snapshot to client"
         );
 
+        let limits = call.client.memory_budget().limits();
         let mut hasher = Context::new(&SHA256);
         let mut sent_bytes = 0;
         while sent_bytes < total_bytes {
             let db_snapshot = Arc::clone(&db_snapshot);
-            let read_batch = move || read_blobs(&*db_snapshot, sent_bytes, total_bytes, hasher);
+            let read_batch =
+                move |_: &LocalMember| read_blobs(&*db_snapshot, sent_bytes, total_bytes, hasher);
             // Time spent reading from the disk must not count as a stall of the client.
             reservation.set_awaiting_client(false);
-            let read_result = self.member().run_on_background_thread(read_batch).await?;
+            let read_result =
+                self.member().run_on_disk_thread(DiskLane::ClientSnapshots, read_batch).await?;
             reservation.set_awaiting_client(true);
             let (mut batch, updated_hasher) = read_result.map_err(snapshot_read_error)?;
             hasher = updated_hasher;
@@ -285,12 +289,13 @@ impl Services {
             while !batch.is_empty() {
                 let blob = batch.split_to(batch.len().min(SNAPSHOT_BLOB_BYTES));
                 sent_bytes += blob.len() as u64;
-                send_blob(&mut responses, total_bytes - sent_bytes, blob, &storage_version).await;
+                let remaining_bytes = total_bytes - sent_bytes;
+                send_blob(&mut responses, limits, remaining_bytes, blob, &storage_version).await?;
             }
         }
 
         let checksum = Bytes::copy_from_slice(hasher.finish().as_ref());
-        send_blob(&mut responses, 0, checksum, &storage_version).await;
+        send_blob(&mut responses, limits, 0, checksum, &storage_version).await?;
         self.member().stats().backend_snapshot.observe(start.elapsed());
         tracing::info!(
             "total-bytes" = total_bytes,
@@ -327,13 +332,20 @@ fn snapshot_read_error(error: std::io::Error) -> Status {
     Status::new(code, format!("failed to read the database for a snapshot: {error}"))
 }
 
+/// Sends a blob, unless the client has stopped reading. Its snapshot would otherwise keep the
+/// database from reusing pages forever.
 async fn send_blob(
     responses: &mut impl ResponseSink,
+    limits: &ClientLimits,
     remaining_bytes: u64,
     blob: Bytes,
     version: &str,
-) {
+) -> Result<(), Status> {
     let version = version.to_owned();
     let message = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
-    responses.send(Bytes::from(message.encode_to_vec())).await;
+    let send = responses.send(Bytes::from(message.encode_to_vec()));
+    tokio::time::timeout(stale_view_timeout(limits), send).await.map_err(|_| {
+        limits.record_refusal(Limit::StallSeconds, "");
+        Status::new(Code::Unavailable, "the client has stopped reading the snapshot")
+    })
 }

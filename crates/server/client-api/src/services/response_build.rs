@@ -12,6 +12,7 @@ use mainstay_apply::deferred::{DeferredReads, ResponseEncoder};
 use mainstay_connections::too_large_status;
 use mainstay_grpc::Status;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
+use mainstay_member_runtime::DiskLane;
 use mainstay_mvcc::MvccError;
 use mainstay_proto::etcdserverpb::response_op::Response;
 use mainstay_types::limits::{
@@ -21,15 +22,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Services;
 use super::response_chunks::{ChunkedResponse, chunk_memory_bytes};
-use crate::api::{IntoStatus, Protocol, RpcCall, SMALL_RESPONSE_MEMORY_BYTES};
+use crate::api::{Protocol, RpcCall, SMALL_RESPONSE_MEMORY_BYTES};
 use crate::grpc::check_response_len;
-use crate::local_member::{KeyReadError, LocalMember};
+use crate::local_member::{KeyReadError, LocalMember, no_view_status, refused_read_status};
 
 /// Why a build was abandoned.
 pub(super) enum BuildError {
     /// The work is too slow for the current thread, or needs a permit.
     NeedsThread,
-    /// The current thread must not wait for the disk.
+    /// A row is not cached, and the current thread must not wait for the disk.
     NeedsDisk,
     /// The build needs this many bytes in total.
     NeedsMemory(usize),
@@ -48,7 +49,7 @@ impl From<KeyReadError> for BuildError {
     fn from(error: KeyReadError) -> BuildError {
         match error {
             KeyReadError::NoView => BuildError::NeedsView,
-            KeyReadError::NeedsDisk => BuildError::NeedsDisk,
+            KeyReadError::NotCached => BuildError::NeedsDisk,
             KeyReadError::Failed(status) => BuildError::Failed(status),
         }
     }
@@ -222,7 +223,7 @@ impl Services {
                 (result, attempt, build) = if thread == BuildThread::ReadPool {
                     self.member().run_on_read_pool(job).await?
                 } else {
-                    self.member().run_on_disk_thread(job).await?
+                    self.member().run_on_disk_thread(DiskLane::ClientReads, job).await?
                 };
             }
 
@@ -234,13 +235,16 @@ impl Services {
                 }
                 Err(BuildError::Failed(status)) => return Err(status),
                 Err(BuildError::NeedsThread) => build.thread = BuildThread::ReadPool,
+                Err(BuildError::NeedsDisk) if thread == BuildThread::Disk => {
+                    return Err(refused_read_status());
+                }
                 Err(BuildError::NeedsDisk) => build.thread = BuildThread::Disk,
                 Err(BuildError::NeedsView) => {
                     // The installation may be waiting for this memory.
                     drop(reservation);
                     self.member().wait_for_view().await;
                     if !self.member().has_view() {
-                        return Err(MvccError::IndexUnloaded.into_status());
+                        return Err(no_view_status());
                     }
                 }
                 Err(BuildError::NeedsMemory(bytes)) => {

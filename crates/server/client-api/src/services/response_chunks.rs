@@ -18,30 +18,24 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use mainstay_apply::deferred::ResponseEncoder;
-use mainstay_grpc::{Code, Status};
-use mainstay_limits::Limit;
+use mainstay_grpc::Status;
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_mvcc::MvccError;
 use mainstay_types::limits::{
     LARGE_RESPONSE_BYTES, SMALL_RESERVATION_BYTES_MAX, STALL_SECONDS_MAX,
 };
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
-use crate::api::{ChunkSender, IntoStatus, Protocol, ResponseChunks, bytes_with_owner};
-use crate::local_member::LocalMember;
+use super::view_deadline::{VIEW_REFRESH_INTERVAL, refuse_stale_response, stale_view_timeout};
+use crate::api::{ChunkSender, Protocol, ResponseChunks, bytes_with_owner};
+use crate::local_member::{KeyReadError, LocalMember, no_view_status};
 
 /// Target size of a chunk. The actual size can differ by up to one value.
 const CHUNK_BYTES: usize = LARGE_RESPONSE_BYTES;
 /// Target size of a chunk while no memory is free.
 const SMALL_CHUNK_BYTES: usize = SMALL_RESERVATION_BYTES_MAX;
-/// How often a response moves to the newest view while it waits for its client or for memory. A view
-/// keeps its overlay in memory, so the waiting responses together hold the writes of this period.
-pub(super) const VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a response keeps reading from a stale view before it tries to buffer the remainder.
 const STALE_VIEW_GRACE_PERIOD: Duration = Duration::from_secs(STALL_SECONDS_MAX);
-/// How long a client that keeps reading may pin a stale view, as a multiple of `stall-seconds`.
-/// The database cannot reuse the view's pages during that time.
-const STALE_VIEW_STALL_FACTOR: u32 = 60;
 
 /// Returns the memory needed to build a chunk of the usual size.
 pub(super) fn chunk_memory_bytes(encoder: &ResponseEncoder, protocol: Protocol) -> usize {
@@ -84,12 +78,15 @@ impl ChunkedResponse {
         let total_bytes = self.first_chunk.len() + self.reader.encoder.remaining_bytes();
         ResponseChunks::spawn(total_bytes, |sender| async move {
             if let Err(status) = self.send_chunks(&member, &permits, &sender).await {
+                // The view has been released, so this wait needs no deadline.
                 let _ = sender.send(Err(status)).await;
             }
         })
     }
 
     /// Sends all chunks. Stops early on error or if the client disconnects.
+    ///
+    /// While the reader has a view, only [`ChunkReader::wait_for_client`] may wait for the client.
     async fn send_chunks(
         self,
         member: &LocalMember,
@@ -97,34 +94,72 @@ impl ChunkedResponse {
         sender: &ChunkSender,
     ) -> Result<(), Status> {
         let mut reader = self.reader;
-        let mut next_chunk = Some(self.first_chunk);
-        loop {
-            reader.encoder_reservation.set_awaiting_client(true);
-            if let Some(chunk) = next_chunk
-                && (sender.send(Ok(chunk)).await.is_err() || reader.encoder.is_finished())
-            {
-                return Ok(());
-            }
-            let remainder_reservation = reader.wait_for_client(member, sender).await?;
+        // The channel is empty, so this fails only if the client has disconnected.
+        let _ = sender.try_send(Ok(self.first_chunk));
 
+        while !reader.encoder.is_finished() {
+            reader.encoder_reservation.set_awaiting_client(true);
+            let next_step = reader.wait_for_client(member, sender).await?;
             // Do not count this time as a client stall: the client may leave its other responses
             // unread while it waits for this chunk.
             reader.encoder_reservation.set_awaiting_client(false);
-            let permit = Arc::clone(permits).acquire_owned().await;
-            let read_with_permit = move || {
-                let _permit = permit;
-                (reader.read_next_chunk(remainder_reservation), reader)
-            };
-            // Run ahead of the queued jobs. Otherwise, every chunk would wait for all other reads.
-            let mut result;
-            (result, reader) = member.run_first_on_read_pool(read_with_permit).await?;
-            if result.as_ref().is_err_and(MvccError::is_read_failure) {
-                let read_from_disk = move |_: &LocalMember| (reader.read_next_chunk(None), reader);
-                (result, reader) = member.run_on_disk_thread(read_from_disk).await?;
+
+            match next_step {
+                NextStep::SendChunk(slot) => {
+                    let chunk;
+                    (chunk, reader) = read_next_chunk(reader, member, permits).await?;
+                    if let Some(chunk) = chunk {
+                        slot.send(Ok(chunk));
+                    }
+                }
+                NextStep::BufferRemainder(reservation) => {
+                    // Reading from the cache first could leave the remainder half read.
+                    let read = move |_: &LocalMember| Ok(reader.read_remainder(reservation)?);
+                    for chunk in member.read_on_disk_thread(read).await? {
+                        // Sending fails only if the client has disconnected.
+                        let _ = sender.send(Ok(chunk)).await;
+                    }
+                    break;
+                }
+                NextStep::Stop => break,
             }
-            next_chunk = result.map_err(IntoStatus::into_status)?;
         }
+        Ok(())
     }
+}
+
+/// Runs [`ChunkReader::read_next_chunk`] on the read pool, or on a disk thread if it has to.
+async fn read_next_chunk(
+    mut reader: ChunkReader,
+    member: &LocalMember,
+    permits: &Arc<Semaphore>,
+) -> Result<(Option<Bytes>, ChunkReader), Status> {
+    let permit = Arc::clone(permits).acquire_owned().await;
+    let read_with_permit = move || {
+        let _permit = permit;
+        (reader.read_next_chunk(), reader)
+    };
+    // Run ahead of the queued jobs. Otherwise, every chunk would wait for all other reads.
+    let (result, mut reader) = member.run_first_on_read_pool(read_with_permit).await?;
+
+    match result.map_err(KeyReadError::from) {
+        Ok(chunk) => Ok((chunk, reader)),
+        Err(KeyReadError::NotCached) => {
+            member.read_on_disk_thread(move |_| Ok((reader.read_next_chunk()?, reader))).await
+        }
+        Err(KeyReadError::NoView) => Err(no_view_status()),
+        Err(KeyReadError::Failed(status)) => Err(status),
+    }
+}
+
+/// How a response continues after it has waited for its client.
+enum NextStep<'a> {
+    /// The connection has room for another chunk.
+    SendChunk(mpsc::Permit<'a, Result<Bytes, Status>>),
+    /// The view is stale, and this memory holds the rest of the response.
+    BufferRemainder(MemoryReservation),
+    /// The client has disconnected.
+    Stop,
 }
 
 /// Reads the chunks of one response.
@@ -144,16 +179,7 @@ struct ChunkReader {
 impl ChunkReader {
     /// Reads a chunk whose size depends on the available memory. Returns `None` if the earlier
     /// chunks must be sent first.
-    fn read_next_chunk(
-        &mut self,
-        remainder_reservation: Option<MemoryReservation>,
-    ) -> Result<Option<Bytes>, MvccError> {
-        if remainder_reservation.is_some() {
-            return self
-                .read_chunk(self.encoder.remaining_bytes(), remainder_reservation)
-                .map(Some);
-        }
-
+    fn read_next_chunk(&mut self) -> Result<Option<Bytes>, MvccError> {
         let memory_bytes = chunk_memory_bytes(&self.encoder, self.protocol);
         let reservation = self.memory_budget.try_reserve(MemoryAccount::Responses, memory_bytes);
         self.is_short_of_memory = reservation.is_none();
@@ -164,6 +190,17 @@ impl ChunkReader {
         } else {
             Ok(None)
         }
+    }
+
+    /// Reads the rest of the response, and releases the view.
+    fn read_remainder(mut self, reservation: MemoryReservation) -> Result<Vec<Bytes>, MvccError> {
+        // The first chunk has all pairs. The fields after them form a small chunk of their own.
+        let mut reservation = Some(reservation);
+        let mut chunks = Vec::new();
+        while !self.encoder.is_finished() {
+            chunks.push(self.read_chunk(self.encoder.remaining_bytes(), reservation.take())?);
+        }
+        Ok(chunks)
     }
 
     /// Reads a chunk, and charges it to the client until it has been sent.
@@ -184,12 +221,11 @@ impl ChunkReader {
     }
 
     /// Waits until the connection is ready for another chunk, moving to the newest view meanwhile.
-    /// If the view is stale, returns a memory reservation for the rest of the response.
-    async fn wait_for_client(
+    async fn wait_for_client<'a>(
         &mut self,
         member: &LocalMember,
-        sender: &ChunkSender,
-    ) -> Result<Option<MemoryReservation>, Status> {
+        sender: &'a ChunkSender,
+    ) -> Result<NextStep<'a>, Status> {
         // Time spent reading a chunk from disk is not the client's fault, so fail only after having
         // waited for the client at least once.
         let mut has_waited = false;
@@ -207,17 +243,13 @@ impl ChunkReader {
                 && let Some(remainder_reservation) =
                     self.memory_budget.try_reserve(MemoryAccount::Responses, remainder_bytes)
             {
-                return Ok(Some(remainder_reservation));
+                return Ok(NextStep::BufferRemainder(remainder_reservation));
             }
 
             let limits = self.memory_budget.limits();
-            let stall_timeout =
-                limits.get_duration(Limit::StallSeconds).saturating_mul(STALE_VIEW_STALL_FACTOR);
-            if has_waited && view_age.saturating_sub(STALE_VIEW_GRACE_PERIOD) > stall_timeout {
-                limits.record_refusal(Limit::StallSeconds, "");
-                let message = "the response's revision was compacted, and the member has no memory for the \
-                     rest of the response";
-                return Err(Status::new(Code::Unavailable, message));
+            let stale_time = view_age.saturating_sub(STALE_VIEW_GRACE_PERIOD);
+            if has_waited && stale_time > stale_view_timeout(limits) {
+                return Err(refuse_stale_response(limits));
             }
 
             let readiness = async {
@@ -226,8 +258,8 @@ impl ChunkReader {
                 }
                 sender.reserve().await
             };
-            if tokio::time::timeout(VIEW_REFRESH_INTERVAL, readiness).await.is_ok() {
-                return Ok(None);
+            if let Ok(slot) = tokio::time::timeout(VIEW_REFRESH_INTERVAL, readiness).await {
+                return Ok(slot.map_or(NextStep::Stop, NextStep::SendChunk));
             }
             has_waited = true;
         }

@@ -122,6 +122,7 @@ impl Setup {
         };
 
         let disk = SimDisk::new(0);
+        disk.miss_page_cache(2, mainstay_env_os::may_wait_for_disk);
         let clock = Arc::new(OffsetClock::default());
         let runtime = MemberRuntime::start(
             options,

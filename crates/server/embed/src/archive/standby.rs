@@ -29,6 +29,7 @@ use tokio::net::TcpListener;
 
 use super::failures::FailureReporter;
 use super::restore;
+use crate::blocking::run_on_thread;
 use crate::lifecycle::{PhaseObserver, StartupPhase};
 
 /// Extra time, on top of `--archive-interval`, for a stopped cluster's last objects to arrive.
@@ -76,10 +77,10 @@ pub(super) async fn run(
     }
 
     let config = config.clone();
-    let result = threads::spawn_blocking(move || {
+    let result = run_on_thread("startup", move || {
         follow_until_promoted(archive, &config, archive_interval, &clock, &stats, &on_phase)
     })
-    .await?;
+    .await;
     listeners.shutdown().await;
     result
 }

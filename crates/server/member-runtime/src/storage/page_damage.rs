@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_backend::bolt::Error;
 use mainstay_env::OpenMode;
@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 
 use crate::shared::Shared;
 use crate::startup::damage_marker::{RecordedDamage, marker_path, write_marker};
+use crate::threads::disk_threads::DiskLane;
 
 /// Maximum number of distinct damaged pages that are reported.
 const LOGGED_PAGES_MAX: usize = 1024;
@@ -31,13 +32,8 @@ const LOGGED_PAGES_MAX: usize = 1024;
 pub(crate) fn register_handler(shared: &Arc<Shared>) {
     let weak_shared = Arc::downgrade(shared);
     let reported_pages = Mutex::new(BTreeSet::new());
+    let has_reported_bad_sector = AtomicBool::new(false);
     shared.backend.set_damage_callback(Arc::new(move |error| {
-        // The report writes to the disk. A thread that must not do so has its failed reads repeated
-        // by one that may.
-        if !mainstay_env_os::may_wait_for_disk() {
-            return;
-        }
-
         let Some(shared) = weak_shared.upgrade() else { return };
         if let Error::Damaged { path, page, offset, reason } = error {
             let mut reported_pages = reported_pages.lock();
@@ -49,12 +45,32 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
             if is_first_report {
                 shared.stats.damaged_pages.inc();
                 drop(reported_pages);
-                report_damaged_page(&shared, path, *page, *offset, reason);
+                let damage = RecordedDamage {
+                    cluster: shared.identity.cluster,
+                    member: shared.identity.member,
+                    file: path.display().to_string(),
+                    offset: *offset,
+                    description: reason.clone(),
+                };
+                report_damaged_page(&shared, *page, damage);
             }
-        } else {
-            report_bad_sector(&shared, error);
+        } else if can_repair_from_peers(&shared)
+            && !has_reported_bad_sector.swap(true, Ordering::Relaxed)
+        {
+            let description = error.to_string();
+            with_disk_access(&shared, move |shared| stop_for_bad_sector(shared, &description));
         }
     }));
+}
+
+/// Runs `work` at once if the calling thread may wait for the disk, and otherwise on a disk thread.
+fn with_disk_access(shared: &Arc<Shared>, work: impl FnOnce(&Shared) + Send + 'static) {
+    if mainstay_env_os::may_wait_for_disk() {
+        return work(shared);
+    }
+
+    let job_shared = Arc::clone(shared);
+    shared.disk_threads.lane(DiskLane::Member).spawn(move || work(&job_shared));
 }
 
 fn can_repair_from_peers(shared: &Shared) -> bool {
@@ -63,8 +79,8 @@ fn can_repair_from_peers(shared: &Shared) -> bool {
     has_other_voters && shared.options.repair_from_peers
 }
 
-fn report_bad_sector(shared: &Shared, error: &Error) {
-    if !can_repair_from_peers(shared) || shared.stop.reason().is_some() {
+fn stop_for_bad_sector(shared: &Shared, description: &str) {
+    if shared.stop.reason().is_some() {
         return;
     }
 
@@ -83,20 +99,20 @@ fn report_bad_sector(shared: &Shared, error: &Error) {
     }
 
     shared.stop.fail(format!(
-        "{error}. The next start reads every page, and fetches the database from another member if \
+        "{description}. The next start reads every page, and fetches the database from another member if \
          that fails too"
     ));
 }
 
-fn report_damaged_page(shared: &Shared, path: &Path, page: u64, offset: u64, description: &str) {
+fn report_damaged_page(shared: &Arc<Shared>, page: u64, damage: RecordedDamage) {
     mainstay_events::emit!(
         shared.options.events,
         Damage,
         error,
-        path = %path.display(),
+        path = %damage.file,
         page = page,
-        offset = offset,
-        what = description,
+        offset = damage.offset,
+        what = damage.description.as_str(),
         "found a damaged database page; its contents are not served"
     );
 
@@ -108,21 +124,18 @@ fn report_damaged_page(shared: &Shared, path: &Path, page: u64, offset: u64, des
         return;
     }
 
-    let damage = RecordedDamage {
-        cluster: shared.identity.cluster,
-        member: shared.identity.member,
-        file: path.display().to_string(),
-        offset,
-        description: description.to_owned(),
-    };
+    with_disk_access(shared, move |shared| stop_for_damaged_page(shared, page, &damage));
+}
+
+fn stop_for_damaged_page(shared: &Shared, page: u64, damage: &RecordedDamage) {
     let marker_file = marker_path(&shared.options.member_dir());
-    if let Err(error) = write_marker(&*shared.disk, &marker_file, &damage) {
+    if let Err(error) = write_marker(&*shared.disk, &marker_file, damage) {
         tracing::error!(path = %marker_file.display(), %error, "failed to write a marker for the next start");
     }
 
+    let RecordedDamage { file, offset, description, .. } = damage;
     shared.stop.fail(format!(
-        "{} is damaged: page {page} at offset {offset}: {description}. The next start fetches \
-         the database from another member",
-        path.display()
+        "{file} is damaged: page {page} at offset {offset}: {description}. The next start fetches \
+         the database from another member"
     ));
 }

@@ -27,7 +27,7 @@ pub(crate) trait HistorySource: Send + Sync {
 /// Events in the order of their revisions.
 pub(crate) type EventIter<'a> = Box<dyn Iterator<Item = Result<MvccEvent, MvccError>> + 'a>;
 
-/// The store at one revision. Calls may block on disk I/O.
+/// The store at one revision. Calls wait for the disk if the calling thread may.
 pub(crate) trait HistoryView {
     /// Returns the view's revision.
     fn revision(&self) -> i64;
@@ -72,11 +72,13 @@ pub(super) fn event_kind(event: &MvccEvent) -> EventKind {
 }
 
 /// Reads as many complete revisions as `read` allows, and as fit in `memory_bytes_max` together
-/// with the encoded copy that the hub will make.
+/// with the encoded copy that the hub will make. After the first revision, `is_out_of_time` can end
+/// the chunk too.
 pub(super) fn read_chunk(
     view: &dyn HistoryView,
     read: &HistoryRead,
     memory_bytes_max: usize,
+    is_out_of_time: impl Fn() -> bool,
 ) -> Result<ChunkOutcome, MvccError> {
     let mut demand_for = read.demand_lookup();
     let mut batches = Vec::<EventBatch>::new();
@@ -91,7 +93,8 @@ pub(super) fn read_chunk(
         let is_full = scanned_rows >= SCANNED_ROWS_MAX
             || batches.len() >= read.revisions_max
             || event_bytes >= read.bytes_max
-            || memory_bytes > memory_bytes_max;
+            || memory_bytes > memory_bytes_max
+            || (scanned_rows > 0 && is_out_of_time());
         if is_full && revision != last_revision {
             next_revision = revision;
             break;

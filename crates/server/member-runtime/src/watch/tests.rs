@@ -1,11 +1,14 @@
 //! Tests that watch streams receive every event exactly once, however fast or slowly they are read.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::JoinHandle;
 
 use mainstay_backend::KeyRow;
+use mainstay_env_os::{may_wait_for_disk, without_waiting_for_disk};
 use mainstay_limits::ClientLimits;
+use mainstay_mvcc::MvccError;
 use mainstay_proto::Message as _;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::limits::{
@@ -25,6 +28,8 @@ const MIB: usize = 1 << 20;
 #[derive(Default)]
 struct FakeStore {
     events: Mutex<Vec<MvccEvent>>,
+    /// Whether previous values are missing from the page cache.
+    is_cold: AtomicBool,
 }
 
 impl HistorySource for FakeStore {
@@ -37,7 +42,8 @@ impl HistorySource for FakeStore {
     }
 
     fn load_view(&self) -> Result<Arc<dyn HistoryView>, MvccError> {
-        Ok(Arc::new(FakeView(self.events.lock().clone())))
+        let events = self.events.lock().clone();
+        Ok(Arc::new(FakeView { events, is_cold: self.is_cold.load(Ordering::Relaxed) }))
     }
 }
 
@@ -81,21 +87,27 @@ impl FakeStore {
 }
 
 /// A copy of the events of a [`FakeStore`].
-struct FakeView(Vec<MvccEvent>);
+struct FakeView {
+    events: Vec<MvccEvent>,
+    is_cold: bool,
+}
 
 impl HistoryView for FakeView {
     fn revision(&self) -> i64 {
-        self.0.last().map_or(1, |event| event.revision.main)
+        self.events.last().map_or(1, |event| event.revision.main)
     }
 
     fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
+        if self.is_cold && !may_wait_for_disk() {
+            return Err(MvccError::NotCached);
+        }
         let is_match = |event: &&MvccEvent| event.revision.main <= revision && event.key == key;
-        Ok(self.0.iter().rfind(is_match).map(MvccEvent::kv))
+        Ok(self.events.iter().rfind(is_match).map(MvccEvent::kv))
     }
 
     fn events_from(&self, revision: i64) -> Result<EventIter<'_>, MvccError> {
-        let first_index = self.0.partition_point(|event| event.revision.main < revision);
-        Ok(Box::new(self.0[first_index..].iter().cloned().map(Ok)))
+        let first_index = self.events.partition_point(|event| event.revision.main < revision);
+        Ok(Box::new(self.events[first_index..].iter().cloned().map(Ok)))
     }
 }
 
@@ -165,28 +177,29 @@ struct WatchFixture {
     handle: WatchHandle,
 }
 
-/// The state of both watch threads, which do nothing until the test steps or spawns them.
+/// The state of the threads, which do nothing until the test steps or spawns them.
 struct WatchWorkers {
     watch: WatchLoop,
-    history: [WatchHistoryReader; 2],
+    /// The `watch-read` thread, and a disk thread for each lane.
+    history: Vec<JobRunner>,
 }
 
 impl WatchWorkers {
-    /// Runs both workers for more turns than any test needs to become idle.
+    /// Runs all workers for more turns than any test needs to become idle.
     fn settle(&mut self) {
         for _ in 0..50 {
-            self.watch.turn();
-            for reader in &mut self.history {
-                reader.turn();
+            without_waiting_for_disk(|| self.watch.turn());
+            let (cached_reads, disk_runners) = self.history.split_first_mut().unwrap();
+            without_waiting_for_disk(|| cached_reads.turn());
+            for runner in disk_runners {
+                runner.turn();
             }
         }
     }
 
-    fn spawn_threads(self) -> [JoinHandle<()>; 3] {
-        let [cached_reader, disk_reader] = self.history;
-        let parts: [Box<dyn Part>; 3] =
-            [Box::new(self.watch), Box::new(cached_reader), Box::new(disk_reader)];
-        parts.map(spawn_worker)
+    fn spawn_threads(self) -> Vec<JoinHandle<()>> {
+        let runners = self.history.into_iter().map(|runner| Box::new(runner) as Box<dyn Part>);
+        runners.chain([Box::new(self.watch) as _]).map(spawn_worker).collect()
     }
 }
 
@@ -197,7 +210,9 @@ fn spawn_worker(mut part: Box<dyn Part>) -> JoinHandle<()> {
 fn set_up_without_threads() -> (WatchFixture, WatchWorkers) {
     let store = Arc::new(FakeStore::default());
     let stats = Arc::new(Stats::default());
+    let (disk_threads, disk_runners) = DiskThreads::new();
     let deps = WatchDeps {
+        disk_threads,
         history: store.clone(),
         clock: Arc::new(HastyClock::default()),
         stats: stats.clone(),
@@ -207,7 +222,9 @@ fn set_up_without_threads() -> (WatchFixture, WatchWorkers) {
         memory: Arc::new(MemoryBudget::with_limit(ClientLimits::for_tests(), 64 * MIB)),
     };
 
-    let (handle, watch, history) = new(deps);
+    let (handle, watch, cached_reads) = new(deps);
+    let disk_runners = disk_runners.into_iter().map(|(_, runner)| runner);
+    let history = [cached_reads].into_iter().chain(disk_runners).collect();
     (WatchFixture { store, stats, handle }, WatchWorkers { watch, history })
 }
 
@@ -635,4 +652,22 @@ fn frozen_watchers_do_not_delay_healthy_watcher() {
         workers.watch.turn();
         assert_eq!(take_event_counts(&mut streams[99]), [(0, 1), (0, 1)]);
     }
+}
+
+/// Each look at [`HastyClock`] uses up a time slice.
+#[test]
+fn slow_disk_read_delivers_whole_revisions_as_it_goes() {
+    let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
+    store.change(keys_below_k3(4), Some(Bytes::new()));
+    let mut keys = keys_below_k3(4);
+    for count in [1, 2, 1] {
+        store.change(keys.by_ref().take(count), None);
+    }
+    handle.skip_to(store.revision());
+    store.is_cold.store(true, Ordering::Relaxed);
+
+    let mut stream = open_stream(&handle);
+    stream.send(create_watcher_command("k3", "k4", 3));
+    workers.settle();
+    assert_eq!(take_event_counts(&mut stream), [(0, 1), (0, 2), (0, 1)]);
 }

@@ -12,18 +12,17 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use mainstay_connections::RaftBody;
 use mainstay_env_os::threads;
 use mainstay_member_runtime::DbCopy;
-use mainstay_types::limits::{
-    PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
-};
+use mainstay_types::limits::PEER_DB_TRANSFERS_MAX;
 use mainstay_types::{MemberId, format_bytes};
 use tokio::sync::mpsc;
 
+use crate::disk_jobs::DbChunkReader;
 use crate::handlers::checks::check_request;
 use crate::handlers::responses::{error_response, ok_response, with_cluster_id};
 use crate::headers::{
@@ -133,55 +132,35 @@ impl Drop for DbTransferPermit {
     }
 }
 
-/// Returns a body that streams the file, which a blocking thread reads at the receiver's pace.
+/// Returns a body that streams the file, which is read at the receiver's pace.
 ///
 /// The body ends early after a read error. It also ends early if the receiver stalls, because the
 /// database cannot reuse its pages while they are being transferred.
 fn stream_db_body(db_copy: Arc<dyn DbCopy>, permit: DbTransferPermit) -> RaftBody {
     let remaining_bytes = db_copy.len() + CHECKSUM_BYTES;
-    let (chunk_sender, mut chunk_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
+    let db_reader = DbChunkReader::new(permit.0.local_member(), db_copy);
     let (body_sender, body_receiver) = mpsc::channel(1);
-
-    threads::spawn_blocking(move || {
-        if let Err(error) = read_db_chunks(&*db_copy, &chunk_sender) {
-            tracing::warn!(error = %error, "failed to send the database to a member");
-        }
-    });
 
     threads::spawn_local(async move {
         let _permit = permit;
-        while let Some(chunk) = chunk_receiver.recv().await {
-            let send_result = tokio::time::timeout(STALL_TIMEOUT, body_sender.send(chunk)).await;
-            if !matches!(send_result, Ok(Ok(()))) {
-                return;
-            }
+        if let Err(error) = send_chunks(db_reader, &body_sender).await {
+            tracing::warn!(error = %error, "failed to send the database to a member");
         }
     });
-
     Box::pin(DbBody { chunks: body_receiver, remaining_bytes })
 }
 
-/// Sends the file to `chunks`, followed by its checksum. Stops if the receiver is dropped.
-fn read_db_chunks(db_copy: &dyn DbCopy, chunks: &mpsc::Sender<Bytes>) -> io::Result<()> {
+/// Sends the file to `body`, followed by its checksum.
+async fn send_chunks(mut db_reader: DbChunkReader, body: &mpsc::Sender<Bytes>) -> io::Result<()> {
+    let send =
+        async |chunk| body.send_timeout(chunk, STALL_TIMEOUT).await.map_err(io::Error::other);
+
     let mut hasher = digest::Context::new(&SHA256);
-    let mut offset = 0;
-    let db_len = db_copy.len();
-
-    while offset < db_len {
-        let chunk_len = (db_len - offset).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
-        let buffer_len = usize::try_from(chunk_len).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES);
-        let mut chunk = BytesMut::zeroed(buffer_len);
-        db_copy.read_at(offset, &mut chunk)?;
+    while let Some(chunk) = db_reader.next_chunk().await? {
         hasher.update(&chunk);
-        if chunks.blocking_send(chunk.freeze()).is_err() {
-            return Ok(());
-        }
-        offset += chunk_len;
+        send(chunk).await?;
     }
-
-    // Sending fails only if the transfer has been aborted.
-    let _ = chunks.blocking_send(Bytes::copy_from_slice(hasher.finish().as_ref()));
-    Ok(())
+    send(Bytes::copy_from_slice(hasher.finish().as_ref())).await
 }
 
 /// A response body of known length that carries the database and its checksum.

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::{ChunkQueue, MessageStreamDecoder, PeerStreamItem};
+use crate::disk_jobs::run_on_disk_thread;
 use crate::handlers::checks::{check_request, register_sender};
 use crate::handlers::message::{BodyError, next_chunk};
 use crate::handlers::responses::{
@@ -29,7 +30,7 @@ use crate::handlers::responses::{
 use crate::local_raft::LocalRaft;
 use crate::shared::{DeliveryError, TransportState};
 
-/// A command for the thread that writes the database file.
+/// A command for the task that writes the database file.
 enum FileWriterCommand {
     Append(Bytes),
     Finish,
@@ -194,7 +195,7 @@ enum SnapshotReceiveError {
     WriterPanicked,
     #[error("peers send too much at once")]
     OverBudget,
-    /// The writer thread exited early. Its own error, if any, gives the cause.
+    /// The writer exited early. Its own error, if any, gives the cause.
     #[error("the file was not taken whole")]
     WriterStopped,
     #[error(transparent)]
@@ -238,7 +239,7 @@ struct SavedSnapshot {
     delivery_result: Result<(), DeliveryError>,
 }
 
-/// Streams the database file to a blocking thread, and waits until that has run [`run_writer`].
+/// Streams the database file to [`run_writer`], whose task outlives a canceled request.
 async fn save_and_deliver<B>(
     shared: &Arc<TransportState>,
     permit: SnapshotTransferPermit,
@@ -253,9 +254,9 @@ where
     let (command_sender, command_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     let limits = shared.memory.limits();
     let shared = Arc::clone(shared);
-    let writer_task = threads::spawn_blocking(move || {
+    let writer_task = threads::spawn_local(async move {
         let _permit = permit;
-        run_writer(&shared, message, command_receiver)
+        run_writer(shared, message, command_receiver).await
     });
 
     let forward_chunks = async {
@@ -306,13 +307,14 @@ fn is_transfer_too_slow(limits: &ClientLimits, received_bytes: u64, elapsed_secs
 ///
 /// Raft needs the message even if the sender has disconnected, because nothing else would install
 /// or remove the file.
-fn run_writer(
-    shared: &TransportState,
+async fn run_writer(
+    shared: Arc<TransportState>,
     message: Message,
     command_receiver: mpsc::Receiver<FileWriterCommand>,
 ) -> io::Result<SavedSnapshot> {
     let start_time = std::time::Instant::now();
-    let db_len = write_db_file(&**shared.local_member(), &message, command_receiver)?;
+    let local_member = Arc::clone(shared.local_member());
+    let db_len = write_db_file(&local_member, message.clone(), command_receiver).await?;
     tracing::info!(
         "local-member-id" = %shared.member_id(),
         "remote-snapshot-sender-id" = %message.from,
@@ -323,31 +325,44 @@ fn run_writer(
         "received and saved database snapshot"
     );
 
-    let delivery_result = shared.receive_snapshot(message);
-    shared.local_member().process_enqueued();
-    Ok(SavedSnapshot { db_len, delivery_result })
+    let deliver = move || {
+        let delivery_result = shared.receive_snapshot(message);
+        shared.local_member().process_enqueued();
+        Ok(SavedSnapshot { db_len, delivery_result })
+    };
+    run_on_disk_thread(&*local_member, deliver).await
 }
 
 /// Writes the file and returns its length. The file is discarded if the channel closes before
 /// [`FileWriterCommand::Finish`] arrives.
-fn write_db_file(
-    local_member: &dyn LocalRaft,
-    message: &Message,
+async fn write_db_file(
+    local_member: &Arc<dyn LocalRaft>,
+    message: Message,
     mut command_receiver: mpsc::Receiver<FileWriterCommand>,
 ) -> io::Result<u64> {
-    let mut file = local_member.create_snapshot_file(message)?;
+    let file_owner = Arc::clone(local_member);
+    let create_file = move || file_owner.create_snapshot_file(&message);
+    let mut file = run_on_disk_thread(&**local_member, create_file).await?;
+
     let mut written_bytes = 0;
     loop {
-        match command_receiver.blocking_recv() {
+        match command_receiver.recv().await {
             Some(FileWriterCommand::Append(chunk)) => {
-                file.write(&chunk)?;
                 written_bytes += chunk.len() as u64;
+                let append = move || file.write(&chunk).map(|()| file);
+                file = run_on_disk_thread(&**local_member, append).await?;
             }
             Some(FileWriterCommand::Finish) => {
-                file.finish()?;
+                run_on_disk_thread(&**local_member, move || file.finish()).await?;
                 return Ok(written_bytes);
             }
-            None => return Err(io::ErrorKind::UnexpectedEof.into()),
+            None => {
+                let discard = move || {
+                    drop(file);
+                    Err(io::ErrorKind::UnexpectedEof.into())
+                };
+                return run_on_disk_thread(&**local_member, discard).await;
+            }
         }
     }
 }

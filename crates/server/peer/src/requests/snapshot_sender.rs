@@ -7,15 +7,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
-use mainstay_env_os::threads;
 use mainstay_member_runtime::DbCopy;
 use mainstay_raft::Message;
-use mainstay_types::limits::{PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
 use mainstay_types::{Index, MemberId, format_bytes};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::encode_stream_message;
+use crate::disk_jobs::DbChunkReader;
 use crate::peer::Peer;
 use crate::requests::client::{FullResponse, RequestBody, read_response, to_io_error};
 use crate::requests::pipeline::check_response;
@@ -128,7 +127,8 @@ async fn post_snapshot(
         let content_type = HeaderValue::from_static("application/octet-stream");
         request.headers_mut().insert(CONTENT_TYPE, content_type);
 
-        let write_future = write_request_body(peer, encoded_message.freeze(), db, body_sender);
+        let write_future =
+            write_request_body(shared, peer, encoded_message.freeze(), db, body_sender);
         let response_future = connection.send(request);
         let response = send_body_and_await_response(write_future, response_future).await?;
         tokio::time::timeout(RESPONSE_BODY_TIMEOUT, read_response(response))
@@ -170,6 +170,7 @@ async fn send_body_and_await_response<T>(
 /// Writes the message and the database to the request body at the peer's pace. A read error aborts
 /// the body, so that the peer discards the file.
 async fn write_request_body(
+    shared: &TransportState,
     peer: &Peer,
     encoded_message: Bytes,
     db: Arc<dyn DbCopy>,
@@ -177,8 +178,7 @@ async fn write_request_body(
 ) -> io::Result<()> {
     let remote_id = peer.id;
     let db_len = db.len();
-    let (chunk_sender, mut chunk_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
-    threads::spawn_blocking(move || read_db_chunks(&*db, &chunk_sender));
+    let mut db_reader = DbChunkReader::new(shared.local_member(), db);
 
     let mut sent_bytes = 0;
     let mut last_log_time = Instant::now();
@@ -208,24 +208,7 @@ async fn write_request_body(
                 "still sending database snapshot"
             );
         }
-        next_chunk = chunk_receiver.recv().await;
+        next_chunk = db_reader.next_chunk().await.transpose();
     }
     Ok(())
-}
-
-/// Sends the file to `chunks` from a blocking thread. Stops if the receiver is dropped.
-fn read_db_chunks(db: &dyn DbCopy, chunks: &mpsc::Sender<io::Result<Bytes>>) {
-    let mut offset = 0;
-    let db_len = db.len();
-    while offset < db_len {
-        let chunk_len = (db_len - offset).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
-        let mut chunk =
-            BytesMut::zeroed(usize::try_from(chunk_len).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES));
-        let read_result = db.read_at(offset, &mut chunk).map(|()| chunk.freeze());
-        let has_failed = read_result.is_err();
-        if chunks.blocking_send(read_result).is_err() || has_failed {
-            return;
-        }
-        offset += chunk_len;
-    }
 }

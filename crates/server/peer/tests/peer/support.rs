@@ -212,6 +212,11 @@ impl LocalRaft for FakeMember {
         self.recorder.record(|calls| calls.snapshots_sent.push(report));
     }
 
+    fn run_on_disk_thread(&self, job: Box<dyn FnOnce() + Send>) -> mainstay_peer::DiskJobFuture {
+        std::thread::spawn(job);
+        Box::pin(std::future::ready(()))
+    }
+
     fn create_snapshot_file(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
         assert_eq!(message.kind, MessageKind::Snap);
         if self.is_full.load(Ordering::Relaxed) {

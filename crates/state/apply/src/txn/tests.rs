@@ -85,7 +85,7 @@ impl KeySpaceReader for KeySpaceModel {
         self.current_state().values().filter(|kv| range.contains(&kv.key)).map(to_sizes).sum()
     }
 
-    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
+    fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, MvccError> {
         let revision = if request.revision > 0 { request.revision } else { i64::MAX };
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let kvs: Vec<KeyValue> =
@@ -99,20 +99,20 @@ impl KeySpaceReader for KeySpaceModel {
         self.leases.contains(&lease.0)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
+    fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, MvccError> {
         Ok(self.current_state().get(key).cloned())
     }
 
-    fn get_revisions(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
+    fn get_revisions(&self, key: &[u8]) -> Option<KeyValue> {
         let current_kv = self.current_state().get(key).cloned();
-        Ok(current_kv.map(|kv| KeyValue { value: Bytes::new(), lease: 0, ..kv }))
+        current_kv.map(|kv| KeyValue { value: Bytes::new(), lease: 0, ..kv })
     }
 
     fn all_keys_match(
         &self,
         range: &KeyRange,
         predicate: &mut dyn FnMut(&KeyValue) -> bool,
-    ) -> Result<Option<bool>, ApplyError> {
+    ) -> Result<Option<bool>, MvccError> {
         let mut result = None;
         for kv in self.current_state().values().filter(|kv| range.contains(&kv.key)) {
             result = Some(predicate(kv));
@@ -290,9 +290,9 @@ fn missing_key_compares_as_zero_but_never_matches_value() {
         [CompareResult::Equal, CompareResult::NotEqual, CompareResult::Less, CompareResult::Greater]
     {
         let value = Some(TargetUnion::Value(Bytes::new()));
-        assert_eq!(
-            evaluate_compare(&model, &compare_on_key_a(CompareTarget::Value, result, value)),
-            Ok(false)
+        assert!(
+            !evaluate_compare(&model, &compare_on_key_a(CompareTarget::Value, result, value))
+                .unwrap()
         );
         let should_succeed = matches!(result, CompareResult::Equal);
         for target in [
@@ -302,8 +302,8 @@ fn missing_key_compares_as_zero_but_never_matches_value() {
             CompareTarget::Lease,
         ] {
             assert_eq!(
-                evaluate_compare(&model, &compare_on_key_a(target, result, None)),
-                Ok(should_succeed)
+                evaluate_compare(&model, &compare_on_key_a(target, result, None)).unwrap(),
+                should_succeed
             );
         }
     }
@@ -319,13 +319,12 @@ fn range_compare_requires_every_key_to_match() {
     let value = Some(TargetUnion::Value("x".into()));
     let mut range_compare = compare_on_key_a(CompareTarget::Value, CompareResult::Equal, value);
     range_compare.range_end = "c".into();
-    assert_eq!(evaluate_compare(&model, &range_compare), Ok(true));
+    assert!(evaluate_compare(&model, &range_compare).unwrap());
     range_compare.range_end = "\0".into();
-    assert_eq!(evaluate_compare(&model, &range_compare), Ok(false));
+    assert!(!evaluate_compare(&model, &range_compare).unwrap());
     range_compare.key = "d".into();
-    assert_eq!(
-        evaluate_compare(&model, &range_compare),
-        Ok(false),
+    assert!(
+        !evaluate_compare(&model, &range_compare).unwrap(),
         "an empty range compares like a missing key"
     );
 }

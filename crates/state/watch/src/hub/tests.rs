@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 
-use mainstay_types::limits::{WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX};
+use mainstay_types::limits::{
+    WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX, WATCH_REPLAY_DISK_READS_MAX,
+};
 
 use super::*;
-use crate::{EventDemand, HistoryChunk, HistoryError, WatchEvent};
+use crate::{DiskQueue, EventDemand, HistoryChunk, HistoryError, RowSource, WatchEvent};
 
 /// Test implementation of [`WatchHost`], with an outbox of limited capacity.
 struct TestHost {
@@ -111,6 +113,18 @@ impl HubFixture {
     fn run_until_idle(&mut self) {
         self.finish_round();
         while self.hub.run_catch_up_step(&mut self.host) {}
+    }
+
+    /// Lets the only history read miss the page cache.
+    fn miss_page_cache(&mut self) {
+        let position = self.host.reads.iter().position(|read| read.source == RowSource::Cache);
+        let read = self.host.reads.remove(position.expect("the cache is tried"));
+        self.hub.complete_history_read(read.id, Err(HistoryError::NeedsDisk), &mut self.host);
+    }
+
+    /// Returns the source and the first revision of each history read.
+    fn pending_reads(&self) -> Vec<(RowSource, i64)> {
+        self.host.reads.iter().map(|read| (read.source, read.start_revision)).collect()
     }
 
     fn request_progress(&mut self) -> Option<WatchReply> {
@@ -822,7 +836,7 @@ fn canceled_watchers_leave_no_reads_for_hung_disk() {
         disk_reads.append(&mut fixture.host.reads);
         fixture.hub.close_stream(WatchStreamId(100 + number));
     }
-    assert_eq!(disk_reads.len(), 1);
+    assert_eq!(disk_reads.len(), WATCH_REPLAY_DISK_READS_MAX);
 
     let chunk = HistoryChunk { batches: Vec::new(), next_revision: 11 };
     fixture.hub.complete_history_read(disk_reads[0].id, Ok(chunk), &mut fixture.host);
@@ -845,4 +859,42 @@ fn compaction_does_not_cancel_watcher_that_waits_for_prev_kv() {
     fixture.hub.complete_history_read(read.id, Err(HistoryError::Compacted(13)), &mut fixture.host);
     while fixture.hub.run_catch_up_step(&mut fixture.host) {}
     assert_eq!(fixture.next_response().expect("the events arrive").events().len(), 3);
+}
+
+#[test]
+fn live_watcher_does_not_wait_behind_replays_for_previous_value() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.prev_kv = true);
+    for _ in 0..WATCH_REPLAY_DISK_READS_MAX + 1 {
+        fixture.create_watcher(|request| request.start_revision = 6);
+        fixture.run_until_idle();
+        fixture.miss_page_cache();
+    }
+    let replay = (RowSource::Disk(DiskQueue::Replay), 6);
+    assert_eq!(fixture.pending_reads(), [replay; WATCH_REPLAY_DISK_READS_MAX]);
+
+    // The live watcher even shares its attempt on the cache with another replay.
+    fixture.create_watcher(|request| request.start_revision = 7);
+    fixture.host.should_fail_prev_kv_reads = true;
+    fixture.publish_puts(11, &["a"]);
+    fixture.run_until_idle();
+    fixture.miss_page_cache();
+
+    let new_reads = &fixture.pending_reads()[WATCH_REPLAY_DISK_READS_MAX..];
+    assert_eq!(new_reads, [(RowSource::Disk(DiskQueue::Live), 11)]);
+}
+
+#[test]
+fn watcher_ahead_of_cold_replay_gets_its_own_read() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.start_revision = 6);
+    fixture.create_watcher(|request| request.start_revision = 10);
+    fixture.run_until_idle();
+    fixture.miss_page_cache();
+
+    let read = fixture.host.reads.pop().expect("the disk is asked");
+    let chunk = HistoryChunk { batches: Vec::new(), next_revision: 7 };
+    fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
+    fixture.run_until_idle();
+    assert_eq!(fixture.pending_reads(), [(RowSource::Cache, 10), (RowSource::Cache, 7)]);
 }

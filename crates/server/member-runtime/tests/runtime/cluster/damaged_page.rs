@@ -2,8 +2,9 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use mainstay_env_os::OsDisk;
+use mainstay_env_os::{OsDisk, without_waiting_for_disk};
 use mainstay_member_runtime::damage_marker::{DamageMarker, marker_path, read_marker};
+use mainstay_mvcc::{MvccError, View};
 use mainstay_testing::until;
 
 use crate::cluster::harness::{ThreadedCluster, put};
@@ -11,7 +12,23 @@ use crate::support::block_on;
 
 #[test]
 fn member_with_damaged_page_stops_and_writes_damage_marker() {
-    let cluster = ThreadedCluster::start_new("damaged", 3);
+    check_damage_found_by("damaged", |view| view.get(b"k50").is_err());
+}
+
+/// Nobody repeats this read on a thread that could write the marker.
+#[test]
+fn damage_is_handled_when_thread_that_must_not_wait_finds_it() {
+    check_damage_found_by("damaged-cached", |view| {
+        match without_waiting_for_disk(|| view.get(b"k50")) {
+            // Some kernels evict pages even while memory is free.
+            Err(MvccError::NotCached) => view.get(b"k50").is_err(),
+            result => result.is_err(),
+        }
+    });
+}
+
+fn check_damage_found_by(name: &str, fails_to_read: impl Fn(&View) -> bool) {
+    let cluster = ThreadedCluster::start_new(name, 3);
     let leader_index = cluster.member_index(cluster.wait_for_leader());
     let value_for_key = |n: usize| format!("value {n:0>1018}");
     block_on(async {
@@ -44,7 +61,7 @@ fn member_with_damaged_page_stops_and_writes_damage_marker() {
     }
 
     until("a read hits the damaged page", || {
-        handle.view().expect("view is loaded").get(b"k50").is_err()
+        fails_to_read(&handle.view().expect("view is loaded"))
     });
     let stop_reason = block_on(handle.stopped()).to_string();
     assert!(stop_reason.contains("is damaged: page"), "{stop_reason}");
