@@ -36,7 +36,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Command;
 
-pub use cgroup::MemoryCgroup;
+pub use cgroup::{MemoryCgroup, NoThreadsCgroup};
 pub use directory::TestDirectory;
 pub use etcd_process::{EtcdProcess, EtcdWaitError};
 pub use go_load::{GoClientReport, GoLoad};

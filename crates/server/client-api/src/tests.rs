@@ -24,6 +24,7 @@ mod real_metrics;
 mod response_memory;
 mod services;
 mod smoke;
+mod stale_views;
 mod tls;
 mod v2;
 mod websocket;

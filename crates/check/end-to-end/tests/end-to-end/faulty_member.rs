@@ -12,7 +12,7 @@ use mainstay_client::Client;
 use mainstay_end_to_end::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_end_to_end::{EtcdKind, InteractiveProcess, long_timeouts, mainstay_binary};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::{GoLoad, TIMEOUT, is_soak};
+use mainstay_testing::{GoLoad, NoThreadsCgroup, TIMEOUT, is_soak};
 use mainstay_volume::Hang;
 use pb::watch_request::RequestUnion;
 use serde_json::Value;
@@ -91,6 +91,25 @@ fn diagnose(cluster: &ProcessCluster) -> Option<Value> {
     let report: Value = serde_json::from_slice(&output.stdout).ok()?;
     let findings = report["findings"].as_array()?;
     findings.iter().find(|finding| finding["rule"] == "unavailable").cloned()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn members_that_cannot_start_threads_transfer_snapshot() {
+    let cgroup = NoThreadsCgroup::new("snapshot-transfer").expect("a cgroup is created");
+    let spec = ClusterSpec::unmixed("no-threads-snapshot", EtcdKind::Mainstay, 3);
+    let mut cluster = start_with_leader(spec.with_relays().with_short_logs());
+    for node in &cluster.nodes {
+        cgroup.add_process(node.pid().expect("the member runs")).expect("the member is moved");
+    }
+
+    isolate_faulty_member(&mut cluster);
+    for _ in 0..300 {
+        put(&cluster, LEADER, "key");
+    }
+    cluster.heal();
+    cluster.nodes[FAULTY].wait_for_log("received and saved database snapshot");
+    cluster.check_equal_hashes();
 }
 
 #[test]

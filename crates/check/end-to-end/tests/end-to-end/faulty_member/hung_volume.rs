@@ -1,4 +1,4 @@
-//! While a volume hangs, only the requests that need it wait.
+//! While a volume hangs or is slow, only the requests that need it wait.
 //!
 //! Everything that the member can keep on a volume is on the one that hangs: its data, its log, its
 //! audit log and its certificate. The tests sample the threads that serve clients and peers, so they
@@ -9,14 +9,14 @@ use std::fs;
 use std::io::PipeReader;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mainstay_client::Client;
 use mainstay_end_to_end::cluster::ProcessCluster;
 use mainstay_end_to_end::{EtcdKind, long_timeouts};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::{TIMEOUT, pause_with_backoff, until};
-use mainstay_types::limits::DISK_READS_MAX;
+use mainstay_testing::{NoThreadsCgroup, TIMEOUT, pause_with_backoff, until};
+use mainstay_types::limits::{DISK_READS_MAX, WATCH_REPLAY_DISK_READS_MAX};
 use mainstay_volume::{FileSystem, Volume};
 use pb::watch_request::RequestUnion;
 use tokio::runtime::Runtime;
@@ -28,8 +28,6 @@ use super::{FAULTY, HEALTHY, put, run_etcdctl, start_cluster, wait_until_unavail
 
 /// The prefixes of the names of the threads that must never wait for a disk.
 const SERVING_THREADS: [&str; 6] = ["accept-", "shard-", "peer", "consensus", "read-", "watch"];
-/// The threads with such a name that may.
-const WAITING_THREADS: [&str; 2] = ["read-background", "watch-disk"];
 const VALUE_BYTES: usize = 4_000;
 const COLD_KEYS: usize = 8_000;
 /// Enough for a response that is sent in chunks.
@@ -94,6 +92,79 @@ fn cold_previous_value_delays_only_watchers_that_need_it() {
     assert_eq!(event.prev_kv.expect("the key existed").value.len(), VALUE_BYTES);
 }
 
+#[test]
+#[ignore = "needs root and mkfs.ext4"]
+fn cold_replays_delay_neither_live_watcher_nor_probes() {
+    let volume = Volume::require(FileSystem::Ext4, 2 << 30);
+    let testbed = Testbed::start("cold-replays", &volume, &["wal"]);
+    let client = testbed.connect();
+    let watch_with_previous = |request| {
+        testbed.run(open_watch(&client, pb::WatchCreateRequest { prev_kv: true, ..request }))
+    };
+
+    // A revision cannot be divided, so each of these watchers keeps a thread busy.
+    let deletion = pb::DeleteRangeRequest {
+        key: cold_key(1).into(),
+        range_end: "cold0".into(),
+        prev_kv: false,
+    };
+    let response = testbed.run(client.kv().delete_range(deletion)).expect("the keys are deleted");
+    let revision = response.into_inner().header.expect("a header").revision;
+    testbed.wait_for_database_commit();
+    volume.evict_cached_pages().expect("the cache is dropped");
+    volume.set_latency(Duration::from_millis(300));
+    let operations_at_start = volume.operation_count();
+    let mut replays = Vec::new();
+    for _ in 0..=WATCH_REPLAY_DISK_READS_MAX {
+        replays.push(watch_with_previous(watch_prefix("cold", revision)));
+        until("a replay reads the disk", || volume.pending_operation_count() > 0);
+    }
+
+    let key = cold_key(0);
+    let mut live_watch = watch_with_previous(pb::WatchCreateRequest {
+        key: key.clone().into(),
+        ..Default::default()
+    });
+    let put_request = pb::PutRequest { key: key.into(), ..Default::default() };
+    testbed.run(client.kv().put(put_request)).expect("the log's disk works");
+    let event = testbed.run(next_event(&mut live_watch));
+    assert_eq!(event.prev_kv.expect("the key existed").value.len(), VALUE_BYTES);
+    let operations_at_event = volume.operation_count();
+    testbed.cluster.http_get(FAULTY, "/livez").expect("the member is alive");
+
+    volume.set_latency(Duration::ZERO);
+    testbed.run(next_event(&mut replays[0]));
+    let earlier_operations = operations_at_event - operations_at_start;
+    let later_operations = volume.operation_count() - operations_at_event;
+    assert!(
+        later_operations > earlier_operations,
+        "the live event came after {earlier_operations} operations, and {later_operations} followed"
+    );
+}
+
+#[test]
+#[ignore = "needs root and mkfs.ext4"]
+fn member_that_cannot_start_threads_serves_cold_requests() {
+    let cgroup = NoThreadsCgroup::new("cold-requests").expect("a cgroup is created");
+    let volume = Volume::require(FileSystem::Ext4, 2 << 30);
+    let mut testbed = Testbed::start("no-threads", &volume, &[]);
+    let pid = testbed.cluster.nodes[FAULTY].pid().expect("the member runs");
+    cgroup.add_process(pid).expect("the member is moved");
+
+    let hang = volume.hang_until_dropped();
+    let cold_requests = testbed.start_cold_requests();
+    drop(hang);
+    testbed.runtime.block_on(cold_requests.join_all());
+    testbed.check_warm_requests();
+
+    let snapshot_path = testbed.cluster.directory().join("snapshot.db");
+    let endpoint = testbed.cluster.nodes[FAULTY].endpoint();
+    run_etcdctl(&endpoint, &["snapshot", "save", &snapshot_path.to_string_lossy()]);
+    run_etcdctl(&endpoint, &["user", "add", "root:secret"]);
+    run_etcdctl(&endpoint, &["defrag"]);
+    testbed.cluster.stop(FAULTY);
+}
+
 /// A cluster whose faulty member has only the warm keys in its page cache.
 struct Testbed {
     cluster: ProcessCluster,
@@ -144,6 +215,11 @@ impl Testbed {
     fn connect(&self) -> Client {
         let endpoint = self.cluster.nodes[FAULTY].endpoint();
         self.run(Client::connect(&endpoint, &long_timeouts::options())).expect("the member accepts")
+    }
+
+    fn wait_for_database_commit(&self) {
+        let mut maintenance = self.connect().maintenance();
+        self.run(maintenance.hash(pb::HashRequest {})).expect("a hash begins with a commit");
     }
 
     /// Runs a request that must not wait for the disk.
@@ -258,7 +334,6 @@ impl ThreadSample {
 
     fn is_serving(&self) -> bool {
         SERVING_THREADS.iter().any(|prefix| self.name.starts_with(prefix))
-            && !WAITING_THREADS.contains(&self.name.as_str())
     }
 }
 
