@@ -61,9 +61,12 @@
 //! - During a save: the records before the first incomplete one are kept. No part of the save was
 //!   acknowledged.
 //! - During a cut (the switch to a new segment): both the old segment and the head of the new one
-//!   are synced before the new one is renamed into place. A leftover `N.tmp` is replaced.
+//!   are synced before the new one is renamed into place. A leftover `N.tmp` is replaced. The old
+//!   segment is truncated last, or else when the log is opened again.
 //! - During creation: the next attempt replaces `0.tmp`.
 //! - During a repair: the tail is either still torn or already clean.
+//!
+//! The `lost_end` module explains why none of these looks like the loss of a segment.
 //!
 //! # Differences from upstream's files
 //!
@@ -73,6 +76,7 @@
 pub mod convert;
 mod damage;
 mod error;
+mod lost_end;
 pub mod marker;
 mod name;
 mod raw;

@@ -19,7 +19,8 @@ use mainstay_raft::{ConfChangeV2, ConfState, Entry, HardState};
 use mainstay_types::limits::WAL_SEGMENT_BYTES;
 use mainstay_types::{Index, MemberId, Term};
 
-use crate::error::{IoContext, WalError};
+use crate::error::WalError;
+use crate::lost_end::may_have_lost_end;
 use crate::name::list_segments;
 use crate::record::{BOOTSTRAP_TERM, SnapshotRecord, WalMetadata, WalRecordContent, WalRecordKind};
 use crate::replacement::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
@@ -151,6 +152,7 @@ impl RecoverableLog {
         for (position, segment) in segments.iter().enumerate().skip(first_segment) {
             let mut visitor = SegmentVisitor {
                 disk,
+                dir: wal_dir,
                 log: &mut log,
                 is_last: position + 1 == segments.len(),
                 next_head_crc: head_crcs.get(position + 1).copied().flatten(),
@@ -418,6 +420,7 @@ fn read_head_crc(segment: &Segment) -> Result<Option<u32>, WalError> {
 /// Adds the records of one segment to a [`RecoverableLog`].
 struct SegmentVisitor<'a> {
     disk: &'a dyn Disk,
+    dir: &'a Path,
     log: &'a mut RecoverableLog,
     is_last: bool,
     next_head_crc: Option<u32>,
@@ -434,15 +437,9 @@ impl SegmentVisitor<'_> {
 
         match read_segment(segment, crc, self.is_last, self) {
             Ok(end) => {
-                // A segment is truncated to its last record when the next one is created. If the
-                // last segment has no preallocated space left, its successor may be missing.
-                let file_len = segment.file.len().context("measure", &segment.path)?;
-                let remaining_bytes = file_len.saturating_sub(end.offset);
-                let is_truncated =
-                    end.torn_tail.is_some_and(|tail| tail.reaches_end_of_file(remaining_bytes));
-                let may_have_successor = remaining_bytes == 0
-                    && !segment.was_truncated_by_repair(self.disk, WAL_SEGMENT_BYTES)?;
-                if self.is_last && (may_have_successor || is_truncated) {
+                if self.is_last
+                    && may_have_lost_end(self.disk, self.dir, segment, &end, WAL_SEGMENT_BYTES)?
+                {
                     self.log.add_gap(RecordGap::Many, true);
                 }
                 Ok(Some(end.crc))

@@ -9,13 +9,11 @@ use mainstay_env::{Disk, File, OpenMode};
 use mainstay_raft::{Entry, HardState};
 
 use crate::error::{IoContext, WalError};
+use crate::lost_end::SPARE_BYTES_MIN;
 use crate::name::{SegmentName, list_segments};
 use crate::record::{RecordEncoder, SnapshotRecord, WalMetadata};
 use crate::wal::lock_file;
 
-/// Number of bytes preallocated after the last record. Without them, the segment would look as if
-/// it had a successor that is missing ([`crate::Wal::may_be_missing_last_segment`]).
-const SPARE_BYTES: u64 = 4096;
 /// Encoded records are written out whenever the buffer reaches this size.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -62,7 +60,8 @@ impl ReplacementLog {
         lock_file(&*file, &temp_path)?;
 
         let records_len = self.write_records(&*file, crc).context("write", &temp_path)?;
-        match file.allocate(records_len + SPARE_BYTES).context("reserve space for", &temp_path) {
+        // Without spare bytes, the segment would look as if it had lost its successor.
+        match file.set_len(records_len + SPARE_BYTES_MIN).context("extend", &temp_path) {
             Err(error) if error.is_disk_full() => {}
             result => result?,
         }

@@ -217,13 +217,22 @@ pub(crate) fn read_segments(
     segments: &[Segment],
     visitor: &mut dyn RecordVisitor,
 ) -> Result<SegmentEnd, WalError> {
-    let (last_segment, earlier_segments) =
-        segments.split_last().expect("a log has at least one segment");
-    let mut crc = None;
-    for segment in earlier_segments {
-        crc = Some(read_segment(segment, crc, false, visitor)?.crc);
+    let mut ends = read_segment_ends(segments, visitor)?;
+    Ok(ends.pop().expect("a log has at least one segment"))
+}
+
+/// Like [`read_segments`], but returns the end of every segment.
+fn read_segment_ends(
+    segments: &[Segment],
+    visitor: &mut dyn RecordVisitor,
+) -> Result<Vec<SegmentEnd>, WalError> {
+    let mut ends: Vec<SegmentEnd> = Vec::with_capacity(segments.len());
+    for segment in segments {
+        let previous_crc = ends.last().map(|end| end.crc);
+        let is_last = ends.len() + 1 == segments.len();
+        ends.push(read_segment(segment, previous_crc, is_last, visitor)?);
     }
-    read_segment(last_segment, crc, true, visitor)
+    Ok(ends)
 }
 
 /// How the records read so far relate to the snapshot from which the replay starts.
@@ -445,6 +454,8 @@ pub(crate) struct OpenedLog {
     pub(crate) segments: Vec<Segment>,
     pub(crate) replay: WalReplay,
     pub(crate) end: SegmentEnd,
+    /// The end of the segment before the last one, if it was read.
+    pub(crate) previous_end: Option<SegmentEnd>,
     pub(crate) last_index: Index,
 }
 
@@ -459,18 +470,20 @@ pub(crate) fn open(
     let segments = open_segments(&**disk, dir, &names, OpenMode::ReadWrite)?;
 
     let mut builder = ReplayBuilder::new(start);
-    let end = read_segments(&segments, &mut |position: &RecordPosition<'_>, mut content| {
-        if let WalRecordContent::Entry(entry) = &mut content
-            && entry.index > start.index
-        {
-            trim(entry);
-        }
-        builder.add_record(position, content)
-    })?;
+    let mut ends =
+        read_segment_ends(&segments, &mut |position: &RecordPosition<'_>, mut content| {
+            if let WalRecordContent::Entry(entry) = &mut content
+                && entry.index > start.index
+            {
+                trim(entry);
+            }
+            builder.add_record(position, content)
+        })?;
 
+    let end = ends.pop().expect("a log has at least one segment");
     let last_index = builder.last_index;
     let replay = builder.finish(dir, &end)?;
-    Ok(OpenedLog { segments, replay, end, last_index })
+    Ok(OpenedLog { segments, replay, end, previous_end: ends.pop(), last_index })
 }
 
 /// Returns whether the log's entry at the database's `applied` index has an older term than the

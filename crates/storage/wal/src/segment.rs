@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use mainstay_env::{Disk, File, OpenMode};
 use mainstay_types::limits::WAL_RECORD_BYTES_MAX;
 
-use crate::damage::{InvalidRecord, RecordDiagnosis, SECTOR_BYTES};
+use crate::damage::{InvalidRecord, RecordDiagnosis};
 use crate::error::{IoContext, WalError};
 use crate::name::SegmentName;
 use crate::record::{
@@ -37,14 +37,6 @@ pub struct TornTail {
     pub backup_path: Option<PathBuf>,
 }
 
-impl TornTail {
-    /// Returns whether the file, which has `remaining_bytes` after `offset`, ends within the torn
-    /// write. Segments are preallocated, so such a file was probably truncated.
-    pub fn reaches_end_of_file(&self, remaining_bytes: u64) -> bool {
-        remaining_bytes < self.bytes + SECTOR_BYTES as u64
-    }
-}
-
 /// An open segment.
 pub(crate) struct Segment {
     pub(crate) name: SegmentName,
@@ -67,18 +59,6 @@ impl Segment {
     /// Returns the path to which the segment is copied before a torn tail is removed.
     pub(crate) fn backup_path(&self) -> PathBuf {
         self.path.with_extension("wal.broken")
-    }
-
-    /// Whether the segment has had a torn tail, and is too short to have a successor. Upstream etcd
-    /// removes the preallocated space together with a torn tail, and never restores it.
-    pub(crate) fn was_truncated_by_repair(
-        &self,
-        disk: &dyn Disk,
-        segment_bytes: u64,
-    ) -> Result<bool, WalError> {
-        let backup_path = self.backup_path();
-        let has_backup = disk.metadata(&backup_path).context("look at", &backup_path)?.is_some();
-        Ok(has_backup && self.file.len().context("measure", &self.path)? < segment_bytes)
     }
 }
 

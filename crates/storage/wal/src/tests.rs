@@ -4,6 +4,7 @@ mod crashes;
 mod damage;
 mod generated_types;
 mod golden;
+mod lost_end;
 mod model;
 mod recovery;
 mod salvage;

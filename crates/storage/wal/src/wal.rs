@@ -13,6 +13,7 @@ use mainstay_types::Index;
 use mainstay_types::limits::{DISK_HEADROOM_BYTES, WAL_SEGMENT_BYTES};
 
 use crate::error::{IoContext, WalError};
+use crate::lost_end::{self, SPARE_BYTES_MIN};
 use crate::name::{self, SegmentName};
 use crate::record::{RecordEncoder, SnapshotRecord, WalMetadata};
 use crate::replay::{self, OpenedLog, WalReplay};
@@ -77,6 +78,9 @@ pub struct Wal {
     offset: u64,
     /// Allocated size of the last segment, in bytes.
     allocated_bytes: u64,
+    /// Durable length of the last segment, in bytes. It may exceed the allocated size.
+    file_len: u64,
+    may_have_lost_end: bool,
     zero_fill: ZeroFill,
     /// Encoded records that are not written yet. Between calls, some remain only if the disk was
     /// full.
@@ -154,6 +158,8 @@ impl Wal {
             segments: VecDeque::new(),
             offset: 0,
             allocated_bytes: 0,
+            file_len: 0,
+            may_have_lost_end: false,
             zero_fill: ZeroFill::default(),
             encoder: RecordEncoder::new(0),
             pending_write_ends: VecDeque::new(),
@@ -218,15 +224,33 @@ impl Wal {
         options: WalOptions,
         trim: &mut dyn FnMut(&mut Entry),
     ) -> Result<(Wal, WalReplay), WalError> {
-        let OpenedLog { segments, mut replay, end, last_index } =
+        let OpenedLog { segments, mut replay, end, previous_end, last_index } =
             replay::open(&disk, dir, start, trim)?;
         let last_segment = segments.last().expect("a log has at least one segment");
+        let original_len = last_segment.file.len().context("measure", &last_segment.path)?;
+        let may_have_lost_end =
+            lost_end::may_have_lost_end(&*disk, dir, last_segment, &end, options.segment_bytes)?;
+
+        // The trace of a crash that explains a short file may not last until the next startup. The
+        // sign of a real loss stays, because a repair of the member opens the log again.
+        if !may_have_lost_end && original_len < end.offset + SPARE_BYTES_MIN {
+            match extend_segment(last_segment, end.offset, options) {
+                Err(error) if !error.may_retry() => return Err(error),
+                _ => {}
+            }
+        }
+
         let backup_path = repair_segment_tail(&*disk, dir, last_segment, &end)?;
         if let Some(torn_tail) = &mut replay.torn_tail {
             torn_tail.backup_path = backup_path;
         }
+        // A crash may have interrupted the switch to the last segment, whose name is durable now.
+        if let Some(previous_end) = previous_end.filter(|end| !end.has_trailing_data) {
+            finish_segment(&segments[segments.len() - 2], previous_end.offset)?;
+        }
 
-        let allocated_bytes = last_segment.file.len().context("measure", &last_segment.path)?;
+        let file_len = last_segment.file.len().context("measure", &last_segment.path)?;
+        let allocated_bytes = original_len.clamp(end.offset, file_len.max(end.offset));
         let wal = Wal {
             disk,
             dir: dir.to_owned(),
@@ -238,6 +262,8 @@ impl Wal {
             segments: segments.into(),
             offset: end.offset,
             allocated_bytes,
+            file_len,
+            may_have_lost_end,
             zero_fill: ZeroFill::default(),
             encoder: RecordEncoder::new(end.crc),
             pending_write_ends: VecDeque::new(),
@@ -491,7 +517,7 @@ impl Wal {
 
     /// Returns the temporary path of the next segment.
     fn temporary_path(&self) -> PathBuf {
-        self.dir.join(format!("{}.tmp", self.temp_file_count % 2))
+        lost_end::temporary_path(&self.dir, self.temp_file_count)
     }
 
     /// Fails when another process is creating a log in the same directory.
@@ -509,20 +535,10 @@ impl Wal {
         self.allocated_bytes.saturating_sub(self.offset)
     }
 
-    /// Whether the last segment ends exactly at its last record. A segment is truncated there when
-    /// the next one is created, so the next segment may have been lost. This is not certain: a full
-    /// disk, or a crash while switching segments, has the same effect.
-    pub fn may_be_missing_last_segment(&self) -> bool {
-        self.offset == self.allocated_bytes
-    }
-
-    /// Whether a repair by upstream etcd explains why the last segment has no preallocated space.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn was_truncated_by_repair(&self) -> Result<bool, WalError> {
-        let Some(segment) = self.segments.back() else { return Ok(false) };
-        segment.was_truncated_by_repair(&*self.disk, self.options.segment_bytes)
+    /// Whether the log looked incomplete when it was opened: its last segment was truncated, or had
+    /// a successor that is missing. A crash of this crate's writer has no such effect.
+    pub fn may_have_lost_end(&self) -> bool {
+        self.may_have_lost_end
     }
 
     /// Whether the next segment is already prepared, or none is needed because the log has failed
@@ -594,13 +610,13 @@ impl Wal {
         self.notify_observer(WritePhase::Write);
         while let Err(error) = self.allocate_and_write(write_len) {
             let should_retry = match &mut self.disk_full_handler {
-                Some(handler) if error.is_disk_full() => handler(&error),
+                Some(handler) if error.may_retry() => handler(&error),
                 _ => false,
             };
             if !should_retry {
                 // On a full disk, the records stay queued and the log remains usable. In contrast,
-                // a failed sync below always stops the log.
-                self.has_failed = !error.is_disk_full();
+                // a failed sync always stops the log.
+                self.has_failed = !error.may_retry();
                 return Err(error);
             }
         }
@@ -622,9 +638,13 @@ impl Wal {
     /// On file systems without true preallocation, a full disk may cause a partial write, which
     /// the retry overwrites with the same bytes.
     fn allocate_and_write(&mut self, write_len: usize) -> Result<(), WalError> {
-        let Segment { file, path, .. } =
-            self.segments.back().expect("a log has at least one segment");
+        let segment = self.segments.back().expect("a log has at least one segment");
         let end = self.offset + write_len as u64;
+        if end + SPARE_BYTES_MIN > self.file_len {
+            self.file_len = extend_segment(segment, end, self.options)?;
+        }
+
+        let Segment { file, path, .. } = segment;
         if end > self.allocated_bytes {
             let rounded_end = end.next_multiple_of(GROW_BYTES);
             self.allocated_bytes =
@@ -670,18 +690,18 @@ impl Wal {
         }
 
         self.has_failed = true;
-        let Segment { name, file, path } =
-            self.segments.back().expect("a log has at least one segment");
-        // The segment's records are already synced. A crash may undo this truncation and bring
-        // back the trailing zeros, which is harmless and not worth a sync.
-        file.set_len(self.offset).context("cut", path)?;
-
+        let name = self.segments.back().expect("a log has at least one segment").name;
+        let records_end = self.offset;
         let first_index = Index(self.last_index.0.saturating_add(1));
         let next_name = SegmentName { seq: name.seq.saturating_add(1), first_index };
         self.encoder.encode_crc();
         self.encoder.encode_metadata(self.metadata);
         self.encode_state();
-        self.begin_segment(next_name)
+        self.begin_segment(next_name)?;
+
+        let result = finish_segment(&self.segments[self.segments.len() - 2], records_end);
+        self.has_failed = result.is_err();
+        result
     }
 
     /// Writes the encoded records to the prepared segment, syncs it, and renames it.
@@ -698,11 +718,55 @@ impl Wal {
 
         self.offset = self.encoder.buffer.len() as u64;
         self.allocated_bytes = self.options.preallocated_bytes().max(self.offset);
+        self.file_len = self.allocated_bytes;
         self.zero_fill.begin_segment(self.options.margin_bytes());
         self.encoder.buffer.clear();
         self.segments.push_back(Segment { name, path, file });
         self.has_failed = false;
         Ok(())
+    }
+}
+
+/// Durably extends a segment, so that it has spare bytes after `records_end`. Returns its length.
+///
+/// Nothing is allocated, because the disk may be nearly full, and because a sync directly after an
+/// allocation can damage btrfs.
+fn extend_segment(
+    segment: &Segment,
+    records_end: u64,
+    options: WalOptions,
+) -> Result<u64, WalError> {
+    let Segment { file, path, .. } = segment;
+    let len_min = records_end + SPARE_BYTES_MIN;
+    let mut len = len_min.next_multiple_of(GROW_BYTES).max(options.preallocated_bytes());
+    match file.set_len(len).context("extend", path) {
+        // A file system without sparse files needs space even for this.
+        Err(error) if error.is_disk_full() => {
+            len = len_min;
+            file.set_len(len).context("extend", path)?;
+        }
+        result => result?,
+    }
+
+    if options.sync {
+        file.sync().context("sync", path)?;
+    }
+    Ok(len)
+}
+
+/// Truncates a segment after its last record, which shows that it has a successor. The successor's
+/// name must be durable.
+fn finish_segment(segment: &Segment, records_end: u64) -> Result<(), WalError> {
+    let Segment { file, path, .. } = segment;
+    if file.len().context("measure", path)? <= records_end {
+        return Ok(());
+    }
+
+    // No sync is needed. If a crash brings back the trailing zeros, the next startup removes them.
+    match file.set_len(records_end).context("cut", path) {
+        // On a copy-on-write file system, even a truncation needs free space.
+        Err(error) if error.is_disk_full() => Ok(()),
+        result => result,
     }
 }
 
@@ -798,18 +862,46 @@ pub(crate) fn repair_segment_tail(
         result => result?,
     }
 
+    let marker_path = lost_end::repair_marker_path(last_segment, end.offset);
     if end.has_trailing_data {
-        let len = file.len().context("measure", path)?;
-        file.set_len(end.offset).context("cut", path)?;
-        match file.allocate(len).context("reserve space for", path) {
-            Err(error) if error.is_disk_full() => {}
-            result => result?,
-        }
+        remove_trailing_data(disk, dir, last_segment, end.offset, &marker_path)?;
     }
-
     file.sync().context("sync", path)?;
+
+    // The marker may also be left from an interrupted repair.
+    let has_spare_bytes = file.len().context("measure", path)? > end.offset;
+    if has_spare_bytes && disk.metadata(&marker_path).context("look at", &marker_path)?.is_some() {
+        disk.remove_file(&marker_path).context("remove", &marker_path)?;
+    }
     disk.sync_dir(dir).context("sync", dir)?;
     Ok(backup_path)
+}
+
+/// Replaces everything after `records_end` with zeros, by truncating the segment and extending it
+/// again. The marker explains the short file if a crash comes in between.
+fn remove_trailing_data(
+    disk: &dyn Disk,
+    dir: &Path,
+    segment: &Segment,
+    records_end: u64,
+    marker_path: &Path,
+) -> Result<(), WalError> {
+    // The member must start even on a full disk.
+    let ignore_full_disk = |result: Result<(), WalError>| match result {
+        Err(error) if error.may_retry() => Ok(()),
+        result => result,
+    };
+
+    if disk.metadata(marker_path).context("look at", marker_path)?.is_none() {
+        let marker = disk.open(marker_path, OpenMode::CreateNew).context("create", marker_path);
+        ignore_full_disk(marker.map(drop))?;
+    }
+    disk.sync_dir(dir).context("sync", dir)?;
+
+    let Segment { file, path, .. } = segment;
+    let len = file.len().context("measure", path)?;
+    file.set_len(records_end).context("cut", path)?;
+    ignore_full_disk(file.allocate(len).context("reserve space for", path))
 }
 
 /// Rewrites a range of a segment with its current bytes. After a failed sync, the page cache still

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mainstay_apply::StateMachine;
 use mainstay_env::{Disk, Rng as _};
+use mainstay_events::EventSink;
 use mainstay_member_runtime::simulation::{MemberEnvironment, SimulatedMember, may_wait_for_disk};
 use mainstay_member_runtime::{BootHooks, BootedMember, Bootstrap, RuntimeOptions};
 use mainstay_mvcc::{StoreLoader, View};
@@ -203,8 +204,19 @@ impl Node {
         let faults = &self.faults;
         let is_intact =
             faults.flipped_bit.is_none() && !faults.has_lost_log_end && !faults.may_be_damaged;
-        match boot_runtime(&disk, &self.options, ctx, is_intact) {
+        let mut options = self.options.clone();
+        if is_intact {
+            options.events = EventSink::new(|event| {
+                assert!(!event.text.contains("may be lost"), "a crash is reported as {event:?}");
+            });
+        }
+        match boot_runtime(&disk, &options, ctx, is_intact) {
             Ok(booted_member) => {
+                assert!(
+                    !is_intact || !booted_member.wal.may_have_lost_end(),
+                    "the undamaged log of member {} looks as if it had lost its end",
+                    self.id
+                );
                 let commit = booted_member.raft_node.status().commit;
                 if !ctx.may_history_fork {
                     ctx.checkers.members.check_commit_at_startup(self.id, commit, is_intact);

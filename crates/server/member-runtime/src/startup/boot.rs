@@ -587,8 +587,10 @@ impl BootContext<'_> {
                 format!("{} was replaced during startup: restart the member", db_path.display());
             return Err(BootError::Directory(message));
         }
+        // A member that is joining a cluster may know only the member that founded it.
         if state_machine.membership().members().len() == 1
-            && let Some(loss) = detect_possible_loss(&**disk, options, &wal, &replay)?
+            && state_machine.membership().voters().contains(&identity.member)
+            && let Some(loss) = detect_possible_loss(&**disk, options, &wal)?
         {
             warn_about_lost_entries(options, loss);
         }

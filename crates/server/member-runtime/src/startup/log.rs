@@ -94,17 +94,13 @@ pub(crate) fn detect_possible_loss(
     disk: &dyn Disk,
     options: &RuntimeOptions,
     wal: &Wal,
-    replay: &WalReplay,
 ) -> Result<Option<LostEntries>, WalError> {
     let next_index = Index(wal.last_index().0.saturating_add(1));
     let snap_files = snap::list(disk, &options.snap_path())?;
     let last_known_index =
         snap_files.iter().map(|name| name.index).filter(|index| *index >= next_index).max();
-    let is_truncated =
-        replay.torn_tail.as_ref().is_some_and(|tail| tail.reaches_end_of_file(wal.spare_bytes()));
-    let may_lack_segment = wal.may_be_missing_last_segment() && !wal.was_truncated_by_repair()?;
 
-    let may_have_lost_entries = last_known_index.is_some() || is_truncated || may_lack_segment;
+    let may_have_lost_entries = last_known_index.is_some() || wal.may_have_lost_end();
     Ok(may_have_lost_entries.then_some(LostEntries {
         first_index: next_index,
         last_known_index,

@@ -1,5 +1,6 @@
 //! Simulates a power cut before every disk operation. The log must always open, contain all
-//! acknowledged records, and have a hard state at least as new as the last synced one.
+//! acknowledged records, and have a hard state at least as new as the last synced one. It must
+//! never look as if it had lost its end.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -75,6 +76,7 @@ impl ExpectedLog {
             TORN_TAILS_WITH_VALID_RECORDS
                 .fetch_add(u64::from(torn_tail.following_records > 0), Ordering::Relaxed);
         }
+        assert!(!wal.may_have_lost_end(), "a crash looks like a loss");
         self.check_hard_state(replay.hard_state);
         self.check_entries(newest_snapshot.index, &replay.entries);
 
@@ -188,7 +190,7 @@ impl CrashTest {
             crash_count.fetch_add(1, Ordering::Relaxed);
             let expected = expected_log.lock().unwrap().clone();
             for _ in 0..2 {
-                let second_power_cut_step = if rng.one_in(3) { 1 + rng.below(6) } else { 0 };
+                let second_power_cut_step = if rng.one_in(3) { 1 + rng.below(16) } else { 0 };
                 let crashed_disk = disk.crash();
                 let check = std::panic::AssertUnwindSafe(|| {
                     expected.check(&crashed_disk, second_power_cut_step)

@@ -292,7 +292,7 @@ fn save_rejects_invalid_records_without_writing() {
 fn segment_grows_when_next_segment_does_not_fit_on_disk() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, segment_size_options(1000));
-    disk.set_capacity(Some(1500));
+    disk.set_capacity(Some(1500 + crate::lost_end::SPARE_BYTES_MIN));
     for index in 1..=15 {
         wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, index, vec![1; 20])], true).unwrap();
     }
@@ -501,7 +501,7 @@ fn uncommitted_snapshot_stays_invalid_when_log_later_reaches_its_index() {
 }
 
 #[test]
-fn retries_on_full_disk_result_in_one_write_and_one_sync() {
+fn retries_on_full_disk_result_in_one_save() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, WalOptions { segment_bytes: 4096, sync: true });
     wal.set_grow_only(true);
@@ -516,7 +516,7 @@ fn retries_on_full_disk_result_in_one_write_and_one_sync() {
     disk.set_capacity(None);
     let steps_before = disk.steps();
     wal.save(None, &[], true).unwrap();
-    assert_eq!(disk.steps() - steps_before, 3, "allocate, write, sync");
+    assert_eq!(disk.steps() - steps_before, 2 + 3, "extend, sync; allocate, write, sync");
     assert_eq!(read(&disk, wal_dir(), &LOG_START).unwrap().entries.len(), 1);
 }
 

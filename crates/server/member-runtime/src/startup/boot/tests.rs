@@ -507,3 +507,39 @@ fn learner_stays_learner_when_v2_store_lists_it_as_voter() {
         .expect("the membership is completed");
     assert_eq!(state_machine.conf_state(), snapshot.conf_state);
 }
+
+/// A `.snap` file beyond the log shows that the only member has lost entries. But a joining member
+/// may have applied just the entry that adds the founder, and crashed while it received a snapshot.
+#[test]
+fn snap_file_beyond_log_is_reported_as_loss_only_by_sole_member() {
+    for is_founder in [true, false] {
+        let disk = SimDisk::new(1);
+        let mut options = RuntimeOptions { data_dir: "/m".into(), ..RuntimeOptions::default() };
+        TestMember::start(&disk, &options).stop();
+
+        let wal_dir = options.wal_path();
+        let log = mainstay_wal::read(&disk, &wal_dir, &SnapshotRecord::default()).unwrap();
+        for name in disk.list(&wal_dir).unwrap() {
+            disk.remove_file(&wal_dir.join(name)).unwrap();
+        }
+        let member = if is_founder { log.metadata.member } else { MemberId(7) };
+        let owner = WalMetadata { member, ..log.metadata };
+        let wal_options = WalOptions { segment_bytes: 4096, sync: true };
+        let mut wal =
+            Wal::create_with(Arc::new(disk.clone()), &wal_dir, owner, wal_options).unwrap();
+        wal.save(Some(&log.hard_state), &log.entries, true).unwrap();
+        wal.close().unwrap();
+
+        let conf_state = ConfState { voters: vec![member], ..ConfState::default() };
+        let snapshot = Snapshot { index: Index(100), term: Term(2), conf_state, data: "x".into() };
+        snap::save(&disk, &options.snap_path(), &snapshot).unwrap();
+
+        let warning_count = Arc::new(AtomicU64::new(0));
+        let sink_count = Arc::clone(&warning_count);
+        options.events = mainstay_events::EventSink::new(move |event| {
+            sink_count.fetch_add(event.text.contains("may be lost").into(), Ordering::Relaxed);
+        });
+        boot_member(&disk, &options);
+        assert_eq!(warning_count.load(Ordering::Relaxed), u64::from(is_founder));
+    }
+}

@@ -110,7 +110,7 @@ impl SurvivingLog {
         match SurvivingLog::open_intact(repair) {
             Err(BootError::Wal(error)) if error.is_corrupt() => SurvivingLog::open_damaged(repair),
             Ok(SurvivingLog { log: LogState::Intact(wal), .. })
-                if is_log_truncated || wal.may_be_missing_last_segment() =>
+                if is_log_truncated || wal.may_have_lost_end() =>
             {
                 drop(wal);
                 SurvivingLog::open_without_newest_segment(repair)
