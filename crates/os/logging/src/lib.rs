@@ -10,11 +10,16 @@
 //! Field names may be quoted literals (`"local-member-id" = %id`). Numbers and booleans are written
 //! unquoted. If a field name ends in [`JSON_SUFFIX`], the suffix is removed and the value is
 //! written as raw JSON; [`json_strings`] builds such values. Times are in UTC. Spans are ignored.
+//!
+//! A server writes each output through an [`OutputQueue`], and so does the audit log.
+//! [`flush_before_exit`] applies one rule to all of them.
 
+mod exit;
 mod line;
 mod queue;
 mod rotated_files;
 mod sampler;
+mod server_log;
 mod sink;
 mod systemd;
 mod time;
@@ -22,19 +27,20 @@ mod time;
 use std::cell::Cell;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use mainstay_types::limits::LOG_LINES_QUEUE_BYTES_MAX;
 use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-use queue::{OutputQueue, QueuedLine};
+use server_log::{SERVER_LOG, ServerLog};
 
+pub use exit::{flush_before_exit, flush_before_exit_within};
 pub use line::{JSON_SUFFIX, json_string, json_strings};
-pub use queue::dropped_line_count;
+pub use queue::{LineCounts, LineOutput, OutputQueue, QueuedLine};
+pub use server_log::{dropped_line_count, flush};
 pub use sink::{LogFile, RotationPolicy};
 pub use systemd::notify_ready;
 pub use time::push_timestamp;
@@ -111,39 +117,17 @@ pub fn init_for_command(settings: &LoggerSettings) -> io::Result<()> {
 /// hangs delays neither the threads that log nor the other outputs.
 ///
 /// The queues are flushed after a panic or a fatal signal. Before any other exit, the server must
-/// call [`flush`].
+/// call [`flush_before_exit`].
 ///
 /// # Errors
 /// Fails if a log file cannot be opened, a thread cannot be started, or the process already has a
 /// logger.
 pub fn init_for_server(settings: &LoggerSettings) -> io::Result<()> {
-    let start_queue = |sink| OutputQueue::start(sink, settings.format, LOG_LINES_QUEUE_BYTES_MAX);
-    let queues =
-        open_sinks(settings)?.into_iter().map(start_queue).collect::<io::Result<Vec<_>>>()?;
-    install(settings, Outputs::Queued(Mutex::new(queues.clone())))?;
+    let server_log = ServerLog::start(settings)?;
+    install(settings, Outputs::Queued(Mutex::new(server_log.queues.clone())))?;
 
-    SERVER_QUEUES.get_or_init(|| queues);
-    mainstay_env_os::set_exit_hook(flush)
-}
-
-/// The queues of the logger that [`init_for_server`] has installed.
-static SERVER_QUEUES: OnceLock<Vec<Arc<OutputQueue>>> = OnceLock::new();
-
-/// How long [`flush`] waits for an output that is slow, but makes progress.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Waits until the lines logged so far have been written. Gives up on an output that accepts no
-/// line for five seconds, and on all outputs after thirty.
-pub fn flush() {
-    flush_within(FLUSH_TIMEOUT);
-}
-
-/// Like [`flush`], but waits for at most `timeout`.
-pub fn flush_within(timeout: Duration) {
-    let start = Instant::now();
-    for queue in SERVER_QUEUES.get().into_iter().flatten() {
-        queue.flush(start, timeout);
-    }
+    SERVER_LOG.get_or_init(|| server_log);
+    mainstay_env_os::set_exit_hook(flush_before_exit)
 }
 
 fn open_sinks(settings: &LoggerSettings) -> io::Result<Vec<sink::Sink>> {

@@ -1,21 +1,23 @@
-//! The audit log writer: a bounded queue, and a thread that drains it to the file.
+//! The audit log: an [`OutputQueue`] whose callers wait for space instead of dropping old lines.
 
 use std::fmt::Write as _;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mainstay_env_os::threads;
-use mainstay_logging::{LogFile, RotationPolicy, now_micros, push_timestamp};
+use mainstay_logging::{
+    LineCounts, LineOutput, LogFile, OutputQueue, QueuedLine, RotationPolicy, now_micros,
+    push_timestamp,
+};
 use mainstay_types::limits::{
     AUDIT_QUEUE_BYTES_MAX, AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_WAITING_MAX,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tracing::Level;
 
 use crate::policy::{AuditDetail, AuditPolicy};
-use crate::record::AuditRecord;
+use crate::record::{AuditRecord, RequestSummary};
 
 /// Specifies where the audit log is written and which calls it records.
 #[derive(Clone, Debug)]
@@ -28,52 +30,24 @@ pub struct AuditLogSettings {
     pub policy: AuditPolicy,
 }
 
-/// The number of records written and lost since startup.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AuditCounts {
-    /// Lines that were written to the file.
-    pub written: u64,
-    /// Lines dropped because a write failed, or no slot was free for a call that could not wait.
-    pub lost: u64,
-}
-
 /// A shared handle to a member's audit log.
 ///
 /// The writer thread exits when the last clone is dropped.
 #[derive(Clone)]
 pub struct AuditLog {
     policy: Arc<AuditPolicy>,
-    counters: Arc<RecordCounters>,
-    queue: mpsc::Sender<WriterCommand>,
-    /// One permit for each free byte of the queue.
+    queue: Arc<OutputQueue>,
+    /// One permit for each free byte of the queue. A line keeps its permits until it is written.
     free_bytes: Arc<Semaphore>,
 }
 
-/// Messages to the writer thread.
-enum WriterCommand {
-    Record(Box<AuditRecord>, OwnedSemaphorePermit),
-    /// Requests a notification once all earlier records are written.
-    Flush(oneshot::Sender<()>),
-}
-
-#[derive(Default)]
-struct RecordCounters {
-    written: AtomicU64,
-    lost: AtomicU64,
-}
-
 /// Queue capacity reserved for one record.
-pub struct AuditSlot {
-    queue_permit: mpsc::OwnedPermit<WriterCommand>,
-    bytes_permit: OwnedSemaphorePermit,
-}
+pub struct AuditSlot(OwnedSemaphorePermit);
 
 /// The number of bytes that a slot reserves, which is enough for the largest record.
 const SLOT_BYTES: u32 = AUDIT_RECORD_BYTES_MAX as u32;
 /// Permissions of the log file. Only its owner may read it.
 const FILE_MODE: u32 = 0o600;
-/// Maximum number of lines in one write.
-const BATCH_LINES_MAX: usize = 256;
 /// How often to check whether the file has been renamed or removed.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two log messages about a failed write.
@@ -86,21 +60,17 @@ impl AuditLog {
     /// Fails if the file cannot be opened or the thread cannot be spawned.
     pub fn start(settings: AuditLogSettings) -> io::Result<AuditLog> {
         let file = LogFile::open(&settings.path, settings.rotation, FILE_MODE)?;
-        let (queue, commands) = mpsc::channel(AUDIT_RECORDS_WAITING_MAX);
-        let counters = Arc::<RecordCounters>::default();
-
-        let writer = AuditWriter {
+        let free_bytes = Arc::new(Semaphore::new(AUDIT_QUEUE_BYTES_MAX));
+        let output = AuditOutput {
             file,
             path: settings.path,
-            counters: Arc::clone(&counters),
-            reported_lost_count: 0,
+            free_bytes: Arc::clone(&free_bytes),
             path_checked_at: Instant::now(),
             error_logged_at: None,
         };
-        threads::spawn("audit", move || writer.run(commands))?;
 
-        let free_bytes = Arc::new(Semaphore::new(AUDIT_QUEUE_BYTES_MAX));
-        Ok(AuditLog { policy: Arc::new(settings.policy), counters, queue, free_bytes })
+        let queue = Arc::new(OutputQueue::start("audit log", output, AUDIT_QUEUE_BYTES_MAX)?);
+        Ok(AuditLog { policy: Arc::new(settings.policy), queue, free_bytes })
     }
 
     /// Returns whether the policy may record calls to this method.
@@ -108,9 +78,10 @@ impl AuditLog {
         self.policy.may_record(call)
     }
 
-    /// Returns whether the policy may record calls to this method that succeed.
-    pub fn may_record_success(&self, call: &str) -> bool {
-        self.policy.may_record_success(call)
+    /// Returns whether the policy may record a call to this method that succeeds. The answer is more
+    /// precise if the `request` is known.
+    pub fn may_record_success(&self, call: &str, request: Option<&RequestSummary>) -> bool {
+        self.policy.may_record_success(call, request)
     }
 
     /// Returns whether the policy selects this finished call, which then needs a slot.
@@ -118,32 +89,24 @@ impl AuditLog {
         self.policy.detail_for(record) != AuditDetail::None
     }
 
-    /// Waits for a free slot. If the writer thread has died, counts the record as lost and
-    /// returns `None`.
-    pub async fn reserve(&self) -> Option<AuditSlot> {
-        let queue_permit = self.queue.clone().reserve_owned().await.ok();
-        let bytes_permit = Arc::clone(&self.free_bytes).acquire_many_owned(SLOT_BYTES).await.ok();
-        self.slot_from_permits(queue_permit, bytes_permit)
+    /// Returns whether a slot is free now.
+    pub fn has_free_slot(&self) -> bool {
+        self.free_bytes.available_permits() >= AUDIT_RECORD_BYTES_MAX
+    }
+
+    /// Waits for a free slot.
+    pub async fn reserve(&self) -> AuditSlot {
+        let permits = Arc::clone(&self.free_bytes).acquire_many_owned(SLOT_BYTES).await;
+        AuditSlot(permits.expect("the semaphore is never closed"))
     }
 
     /// Returns a slot if one is free now. Otherwise the record counts as lost.
     pub fn try_reserve(&self) -> Option<AuditSlot> {
-        let queue_permit = self.queue.clone().try_reserve_owned().ok();
-        let bytes_permit = Arc::clone(&self.free_bytes).try_acquire_many_owned(SLOT_BYTES).ok();
-        self.slot_from_permits(queue_permit, bytes_permit)
-    }
-
-    /// Combines the permits into a slot, or counts a lost record if either is missing.
-    fn slot_from_permits(
-        &self,
-        queue_permit: Option<mpsc::OwnedPermit<WriterCommand>>,
-        bytes_permit: Option<OwnedSemaphorePermit>,
-    ) -> Option<AuditSlot> {
-        let Some((queue_permit, bytes_permit)) = queue_permit.zip(bytes_permit) else {
-            self.counters.lost.fetch_add(1, Ordering::Relaxed);
-            return None;
-        };
-        Some(AuditSlot { queue_permit, bytes_permit })
+        let permits = Arc::clone(&self.free_bytes).try_acquire_many_owned(SLOT_BYTES);
+        if permits.is_err() {
+            self.queue.count_lost_line();
+        }
+        permits.ok().map(AuditSlot)
     }
 
     /// Records a call, with the level of detail that the policy selects.
@@ -154,71 +117,58 @@ impl AuditLog {
             AuditDetail::Keys => {}
         }
 
-        let AuditSlot { queue_permit, mut bytes_permit } = slot;
-        let record_bytes = record.truncate_and_measure();
+        record.truncate_fields();
+        let mut text = String::new();
+        record.push_line(&mut text);
+        let line = QueuedLine { text: text.into(), level: Level::INFO, unix_micros: now_micros() };
+
         // The slot was sized for the largest record. Release the bytes that this one does not need.
-        drop(bytes_permit.split(AUDIT_RECORD_BYTES_MAX.saturating_sub(record_bytes)));
-        queue_permit.send(WriterCommand::Record(Box::new(record), bytes_permit));
+        let AuditSlot(mut permits) = slot;
+        drop(permits.split(AUDIT_RECORD_BYTES_MAX - reserved_bytes(&line)));
+        permits.forget();
+        self.queue.push(line);
     }
 
-    /// Waits until all earlier records are written to the file.
-    pub async fn flush(&self) {
-        let (flushed_tx, flushed_rx) = oneshot::channel();
-        if self.queue.send(WriterCommand::Flush(flushed_tx)).await.is_ok() {
-            // An error means that the thread has exited, so there is nothing to wait for.
-            let _ = flushed_rx.await;
+    /// Never returns once the process has begun to exit. A call waits for this between its record
+    /// and its response, because the exit neither writes nor counts a record that comes too late.
+    pub async fn block_if_exiting(&self) {
+        if self.queue.is_exiting() {
+            std::future::pending::<()>().await;
         }
     }
 
-    /// Returns the number of written and lost lines.
-    pub fn counts(&self) -> AuditCounts {
-        AuditCounts {
-            written: self.counters.written.load(Ordering::Relaxed),
-            lost: self.counters.lost.load(Ordering::Relaxed),
-        }
+    /// Blocks until all earlier records are written. If the file hangs, gives up and logs how many
+    /// records are lost.
+    pub fn flush_or_report(&self) {
+        self.queue.flush_or_report();
+    }
+
+    /// Returns the number of written and lost records.
+    pub fn counts(&self) -> LineCounts {
+        self.queue.counts()
     }
 }
 
-/// The state of the writer thread, which formats records and appends them to the file.
-struct AuditWriter {
+/// Returns how much of the queue's capacity a line takes. The minimum limits the number of records.
+fn reserved_bytes(line: &QueuedLine) -> usize {
+    let bytes_min = AUDIT_QUEUE_BYTES_MAX / AUDIT_RECORDS_WAITING_MAX;
+    line.memory_bytes().clamp(bytes_min, AUDIT_RECORD_BYTES_MAX)
+}
+
+/// The file of the audit log.
+struct AuditOutput {
     file: LogFile,
     path: PathBuf,
-    counters: Arc<RecordCounters>,
-    /// Number of lost lines that were already reported in the file.
-    reported_lost_count: u64,
+    free_bytes: Arc<Semaphore>,
     path_checked_at: Instant,
     error_logged_at: Option<Instant>,
 }
 
-impl AuditWriter {
-    fn run(mut self, mut commands: mpsc::Receiver<WriterCommand>) {
-        let mut batch = Vec::with_capacity(BATCH_LINES_MAX);
-        while commands.blocking_recv_many(&mut batch, BATCH_LINES_MAX) > 0 {
-            self.reopen_if_moved();
-
-            let mut lines = String::new();
-            let mut line_count = 0;
-            let mut flush_waiters = Vec::new();
-            for command in batch.drain(..) {
-                match command {
-                    WriterCommand::Record(record, _bytes_permit) => {
-                        record.push_line(&mut lines);
-                        line_count += 1;
-                    }
-                    WriterCommand::Flush(waiter) => flush_waiters.push(waiter),
-                }
-            }
-
-            self.write(&lines, line_count);
-            for waiter in flush_waiters {
-                // The caller may have stopped waiting.
-                let _ = waiter.send(());
-            }
-        }
-    }
+impl LineOutput for AuditOutput {
+    const BATCH_LINES_MAX: usize = 256;
 
     /// Opens a new file if the current one has been renamed or removed.
-    fn reopen_if_moved(&mut self) {
+    fn begin_batch(&mut self) {
         if self.path_checked_at.elapsed() < PATH_CHECK_INTERVAL {
             return;
         }
@@ -229,30 +179,24 @@ impl AuditWriter {
         }
     }
 
-    /// Appends `lines` to the file, preceded by a report of any newly lost records.
-    fn write(&mut self, lines: &str, line_count: u64) {
-        if line_count == 0 {
-            return;
-        }
+    fn write_loss_report(&mut self, count: u64) -> io::Result<()> {
+        let mut line = String::new();
+        push_lost_records_line(&mut line, now_micros(), count);
+        self.append(&line)
+    }
 
-        let now = now_micros();
-        let total_lost_count = self.counters.lost.load(Ordering::Relaxed);
-        let mut buffer = String::with_capacity(lines.len() + 80);
-        if total_lost_count > self.reported_lost_count {
-            push_lost_records_line(&mut buffer, now, total_lost_count - self.reported_lost_count);
-        }
-        buffer.push_str(lines);
+    fn write_lines(&mut self, lines: &[QueuedLine]) -> io::Result<()> {
+        let text: String = lines.iter().map(|line| &*line.text).collect();
+        let result = self.append(&text);
+        self.free_bytes.add_permits(lines.iter().map(reserved_bytes).sum());
+        result
+    }
+}
 
-        match self.file.write(buffer.as_bytes(), now) {
-            Ok(()) => {
-                self.reported_lost_count = total_lost_count;
-                self.counters.written.fetch_add(line_count, Ordering::Relaxed);
-            }
-            Err(error) => {
-                self.counters.lost.fetch_add(line_count, Ordering::Relaxed);
-                self.log_write_error(&error);
-            }
-        }
+impl AuditOutput {
+    fn append(&mut self, text: &str) -> io::Result<()> {
+        let result = self.file.write(text.as_bytes(), now_micros());
+        result.inspect_err(|error| self.log_write_error(error))
     }
 
     fn log_write_error(&mut self, error: &io::Error) {
@@ -264,7 +208,6 @@ impl AuditWriter {
         tracing::error!(
             path = %self.path.display(),
             %error,
-            lost = self.counters.lost.load(Ordering::Relaxed),
             "the audit log cannot be written; calls are served without audit records"
         );
     }

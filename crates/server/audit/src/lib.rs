@@ -12,6 +12,9 @@
 //! If the file cannot be written, the member keeps serving. Lost records are counted
 //! ([`AuditLog::counts`]), and the first line written after the failure reports their number.
 //!
+//! The queue and its thread are those of `mainstay-logging`, so every exit of the process writes the
+//! waiting records or reports their number.
+//!
 //! Upstream etcd has no audit log, so the flags are named as in the Kubernetes API server
 //! (`--audit-log-path`, `--audit-policy-file`, ...).
 //!
@@ -22,7 +25,7 @@ mod audit_log;
 mod policy;
 mod record;
 
-pub use audit_log::{AuditCounts, AuditLog, AuditLogSettings, AuditSlot};
+pub use audit_log::{AuditLog, AuditLogSettings, AuditSlot};
 pub use policy::{AuditDetail, AuditPolicy, AuditPolicyError, OutcomeFilter};
 pub use record::{
     AuditRecord, AuditedOperation, AuthMethod, CallProtocol, RequestSummary, escape_key,

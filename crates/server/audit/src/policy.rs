@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use serde::Deserialize;
 
-use crate::record::{AuditRecord, escape_key};
+use crate::record::{AuditRecord, RequestSummary, escape_key};
 
 /// How much of a call is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -144,25 +144,34 @@ impl AuditPolicy {
 
     /// Returns whether calls to this method may be recorded, for any caller or result.
     pub fn may_record(&self, call: &str) -> bool {
-        self.may_record_success(call) || self.may_record_outcome(call, OutcomeFilter::Failed)
+        self.may_record_success(call, None)
+            || self.may_record_outcome(call, None, OutcomeFilter::Failed)
     }
 
-    /// Returns whether successful calls to this method may be recorded, for any caller.
-    pub(crate) fn may_record_success(&self, call: &str) -> bool {
-        self.may_record_outcome(call, OutcomeFilter::Done)
+    /// Returns whether a successful call to this method may be recorded, for any caller. `None`
+    /// stands for any request.
+    pub(crate) fn may_record_success(&self, call: &str, request: Option<&RequestSummary>) -> bool {
+        self.may_record_outcome(call, request, OutcomeFilter::Done)
     }
 
-    fn may_record_outcome(&self, call: &str, outcome: OutcomeFilter) -> bool {
+    fn may_record_outcome(
+        &self,
+        call: &str,
+        request: Option<&RequestSummary>,
+        outcome: OutcomeFilter,
+    ) -> bool {
         let may_match = |rule: &&AuditRule| {
             let has_outcome = rule.outcomes == OutcomeFilter::All || rule.outcomes == outcome;
-            has_outcome && rule.matches_call(call)
+            let may_have_keys = rule.matches_keys(request)
+                || request.is_none_or(|request| rule.may_cover_any_key(request));
+            has_outcome && rule.matches_call(call) && may_have_keys
         };
         for rule in self.rules.iter().filter(may_match) {
             if rule.detail > AuditDetail::None {
                 return true;
             }
 
-            let is_unconditional = rule.users.is_none() && rule.prefixes.is_empty();
+            let is_unconditional = rule.users.is_none() && rule.matches_keys(request);
             if is_unconditional {
                 return false;
             }
@@ -172,12 +181,13 @@ impl AuditPolicy {
 
     /// Returns the level of detail for this call.
     pub(crate) fn detail_for(&self, record: &AuditRecord) -> AuditDetail {
+        let request = record.request.as_ref();
         let mut min_detail = AuditDetail::None;
         for rule in self.rules.iter().filter(|rule| rule.matches_ignoring_keys(record)) {
-            if rule.prefixes.is_empty() || rule.covers_all_keys(record) {
+            if rule.matches_keys(request) {
                 return rule.detail.max(min_detail);
             }
-            if rule.may_cover_any_key(record) {
+            if request.is_some_and(|request| rule.may_cover_any_key(request)) {
                 min_detail = min_detail.max(rule.detail);
             }
         }
@@ -204,9 +214,13 @@ impl AuditRule {
             && self.users.as_ref().is_none_or(|users| users.contains(&record.user))
     }
 
+    /// Returns whether the rule has no prefixes, or they are known to cover the whole request.
+    fn matches_keys(&self, request: Option<&RequestSummary>) -> bool {
+        self.prefixes.is_empty() || request.is_some_and(|request| self.covers_all_keys(request))
+    }
+
     /// Returns whether any key or range of the call may overlap one of the prefixes.
-    fn may_cover_any_key(&self, record: &AuditRecord) -> bool {
-        let Some(request) = &record.request else { return false };
+    fn may_cover_any_key(&self, request: &RequestSummary) -> bool {
         request.omitted_items > 0
             || request.items.iter().any(|item| {
                 self.prefixes
@@ -216,8 +230,7 @@ impl AuditRule {
     }
 
     /// Returns whether the call has keys, and all of them are under the prefixes.
-    fn covers_all_keys(&self, record: &AuditRecord) -> bool {
-        let Some(request) = &record.request else { return false };
+    fn covers_all_keys(&self, request: &RequestSummary) -> bool {
         request.omitted_items == 0
             && !request.items.is_empty()
             && request.items.iter().all(|item| {

@@ -174,26 +174,18 @@ pub struct AuditRecord {
 }
 
 impl AuditRecord {
-    /// Truncates overlong strings, and returns the memory that the record then uses, in bytes.
-    pub(crate) fn truncate_and_measure(&mut self) -> usize {
-        let mut total_bytes = size_of::<AuditRecord>();
-
+    /// Truncates overlong strings, which limits the length of the record's line.
+    pub(crate) fn truncate_fields(&mut self) {
         let call_fields = [&mut self.remote, &mut self.user, &mut self.message];
         for field in call_fields.into_iter().chain(&mut self.certificate) {
             truncate_field(field);
-            total_bytes += field.capacity();
         }
 
-        let Some(request) = &mut self.request else { return total_bytes };
+        let Some(request) = &mut self.request else { return };
         let request_fields = [&mut request.user, &mut request.role, &mut request.detail];
         for field in request_fields.into_iter().flatten() {
             truncate_field(field);
-            total_bytes += field.capacity();
         }
-
-        let key_bytes: usize =
-            request.items.iter().map(|item| item.key.capacity() + item.range_end.capacity()).sum();
-        total_bytes + request.items.capacity() * size_of::<AuditedOperation>() + key_bytes
     }
 
     /// Appends the record to `out` as one line of JSON, including the newline.

@@ -5,11 +5,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mainstay_logging::RotationPolicy;
+use mainstay_logging::{LineCounts, RotationPolicy};
+use mainstay_testing::until;
 use serde_json::{Value, json};
 
 use crate::record::{AuditRecord, AuthMethod, RequestSummary, escape_key};
-use crate::{AuditCounts, AuditDetail, AuditLog, AuditLogSettings, AuditPolicy, CallProtocol};
+use crate::{AuditDetail, AuditLog, AuditLogSettings, AuditPolicy, CallProtocol};
 
 const CALLS: &[&str] =
     &["etcdserverpb.KV/Put", "etcdserverpb.KV/Range", "etcdserverpb.Auth/UserAdd"];
@@ -226,8 +227,8 @@ fn default_audit_policy_skips_only_successful_reads() {
     let policy = AuditPolicy::default();
     let success = AuditRecord { code: "OK", ..AuditRecord::default() };
     assert!(policy.may_record(range_call), "failed reads are recorded");
-    assert!(!policy.may_record_success(range_call));
-    assert!(policy.may_record_success(CALLS[0]));
+    assert!(!policy.may_record_success(range_call, None));
+    assert!(policy.may_record_success(CALLS[0], None));
     assert_eq!(
         policy.detail_for(&AuditRecord { call: range_call, ..success.clone() }),
         AuditDetail::None
@@ -270,10 +271,6 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.expect("the runtime starts").block_on(future)
 }
 
-fn flush(audit_log: &AuditLog) {
-    block_on(audit_log.flush());
-}
-
 fn log_put(audit_log: &AuditLog, key: &[u8]) {
     let slot = audit_log.try_reserve().expect("a slot is free");
     audit_log.record(slot, put_record(key));
@@ -286,14 +283,14 @@ fn audit_log_writes_records_in_order_to_private_file() {
     for n in 0..1000_u32 {
         log_put(&audit_log, n.to_string().as_bytes());
     }
-    flush(&audit_log);
+    audit_log.flush_or_report();
 
     let lines = directory.lines();
     assert_eq!(lines.len(), 1000);
     for (n, line) in lines.iter().enumerate() {
         assert_eq!(line["items"][0]["key"], n.to_string());
     }
-    assert_eq!(audit_log.counts(), AuditCounts { written: 1000, lost: 0 });
+    assert_eq!(audit_log.counts(), LineCounts { written: 1000, lost: 0 });
 
     let mode =
         fs::metadata(directory.log_path()).expect("the log file exists").permissions().mode();
@@ -305,16 +302,16 @@ fn audit_log_recreates_file_after_rename() {
     let directory = LogDirectory::new("moved");
     let audit_log = directory.start_log(None);
     log_put(&audit_log, b"before");
-    flush(&audit_log);
+    audit_log.flush_or_report();
 
     fs::rename(directory.log_path(), directory.0.path().join("old")).expect("the rename succeeds");
     while !directory.log_path().exists() {
         log_put(&audit_log, b"behind");
-        flush(&audit_log);
+        audit_log.flush_or_report();
     }
 
     log_put(&audit_log, b"last");
-    flush(&audit_log);
+    audit_log.flush_or_report();
     assert_eq!(directory.lines().last().expect("the log is not empty")["items"][0]["key"], "last");
 }
 
@@ -332,7 +329,7 @@ fn audit_log_rotates_full_file() {
     let audit_log = directory.start_log(Some(rotation));
     for _ in 0..100 {
         log_put(&audit_log, b"k");
-        flush(&audit_log);
+        audit_log.flush_or_report();
     }
 
     let file_count = fs::read_dir(directory.0.path()).expect("the directory is readable").count();
@@ -360,7 +357,7 @@ fn full_audit_queue_blocks_callers_or_counts_lost_records() {
     block_on(async {
         let reserve_timeout = Duration::from_millis(20);
         while let Ok(slot) = tokio::time::timeout(reserve_timeout, audit_log.reserve()).await {
-            audit_log.record(slot.expect("the writer is running"), put_record(&[b'k'; 1024]));
+            audit_log.record(slot, put_record(&[b'k'; 1024]));
             sent_count += 1;
             assert!(sent_count < 20_000, "the queue is unbounded");
         }
@@ -379,7 +376,7 @@ fn full_audit_queue_blocks_callers_or_counts_lost_records() {
             std::io::Read::read_to_string(&mut reader, &mut contents).expect("the pipe is drained");
             contents
         });
-        let slot = audit_log.reserve().await.expect("a slot is free");
+        let slot = audit_log.reserve().await;
         audit_log.record(slot, put_record(b"last"));
         drop(audit_log);
 
@@ -395,14 +392,21 @@ fn audit_log_reports_lost_records_after_write_errors_stop() {
     let directory = LogDirectory::new("broken");
     std::os::unix::fs::symlink("/dev/full", directory.log_path()).expect("the symlink is created");
     let audit_log = directory.start_log(None);
-    log_put(&audit_log, b"lost");
-    flush(&audit_log);
-    assert_eq!(audit_log.counts(), AuditCounts { written: 0, lost: 1 });
+    let mut put_count = 0;
+    let mut log_put_and_wait = |key: &[u8]| {
+        log_put(&audit_log, key);
+        put_count += 1;
+        until("the write has ended", || {
+            let LineCounts { written, lost } = audit_log.counts();
+            written + lost == put_count
+        });
+    };
+    log_put_and_wait(b"lost");
+    assert_eq!(audit_log.counts(), LineCounts { written: 0, lost: 1 });
 
     fs::remove_file(directory.log_path()).expect("the removal succeeds");
     while !directory.log_path().exists() || directory.lines().is_empty() {
-        log_put(&audit_log, b"k");
-        flush(&audit_log);
+        log_put_and_wait(b"k");
     }
 
     let lines = directory.lines();
@@ -418,7 +422,7 @@ fn audit_log_truncates_long_user_name() {
     record.request.as_mut().expect("the record has a request").user = Some("€".repeat(500_000));
 
     audit_log.record(audit_log.try_reserve().expect("a slot is free"), record);
-    flush(&audit_log);
+    audit_log.flush_or_report();
     assert_eq!(directory.lines()[0]["about_user"], "€".repeat(341) + "...");
 }
 
@@ -444,7 +448,6 @@ fn audit_queue_is_bounded_by_total_record_size() {
     for _ in 0..3_000 {
         request.push_item("range", b"", b"");
     }
-    assert!(large_record.truncate_and_measure() <= mainstay_types::limits::AUDIT_RECORD_BYTES_MAX);
 
     let mut queued_count = 0;
     while let Some(slot) = audit_log.try_reserve() {
@@ -452,4 +455,31 @@ fn audit_queue_is_bounded_by_total_record_size() {
         queued_count += 1;
     }
     assert!(queued_count < 1_000, "{queued_count}");
+}
+
+#[test]
+fn longest_audit_line_fits_into_slot() {
+    let text = "\u{1}".repeat(100_000);
+    for key in [&b""[..], b"\0", &[0; 1024]] {
+        let mut request = RequestSummary::default();
+        for _ in 0..10_000 {
+            request.push_item("put", key, b"");
+        }
+        for field in [&mut request.user, &mut request.role, &mut request.detail] {
+            *field = Some(text.clone());
+        }
+        let mut record = AuditRecord {
+            remote: text.clone(),
+            certificate: Some(text.clone()),
+            user: text.clone(),
+            message: text.clone(),
+            request: Some(request),
+            ..put_record(b"")
+        };
+
+        record.truncate_fields();
+        let mut line = String::new();
+        record.push_line(&mut line);
+        assert!(line.len() < mainstay_types::limits::AUDIT_RECORD_BYTES_MAX, "{}", line.len());
+    }
 }

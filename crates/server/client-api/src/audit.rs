@@ -63,9 +63,16 @@ impl PendingAuditRecord {
     }
 
     /// Returns whether the call needs [`PendingAuditRecord::wait_for_capacity`] before it executes.
-    /// A call that is recorded only if it fails does not.
+    /// It does not if the policy records its method or its keys only after a failure.
     pub(crate) fn must_wait_for_capacity(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| self.audit_log.may_record_success(record.call))
+        let Some(record) = &self.record else { return false };
+        if !self.audit_log.may_record_success(record.call, None) || self.audit_log.has_free_slot() {
+            return false;
+        }
+
+        // Decode the request only now, because the queue is seldom full.
+        let summary = self.request.borrow().clone().map(|request| summarize(self.rpc, request));
+        self.audit_log.may_record_success(record.call, summary.as_ref())
     }
 
     /// Waits until the audit log can accept a record, so that a call does not execute at a time
@@ -96,13 +103,17 @@ impl PendingAuditRecord {
             return;
         }
 
-        let slot = if result.is_err_and(|status| *status == failover::turned_away_status()) {
+        let is_turned_away = result.is_err_and(|status| *status == failover::turned_away_status());
+        let slot = if is_turned_away {
             self.audit_log.try_reserve()
         } else {
             // If the client cancels the call during this wait, `Drop` still records it.
-            self.audit_log.reserve().await
+            Some(self.audit_log.reserve().await)
         };
         self.write(slot);
+        if !is_turned_away {
+            self.audit_log.block_if_exiting().await;
+        }
     }
 
     /// Drops the record, because each message of the stream is recorded instead.

@@ -1,6 +1,4 @@
-//! Opens the audit log at startup and flushes it at shutdown.
-
-use std::time::Duration;
+//! Opens the audit log at startup.
 
 use anyhow::anyhow;
 use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
@@ -28,9 +26,4 @@ pub(crate) fn start(config: Option<&AuditConfig>) -> anyhow::Result<Option<Audit
         AuditLog::start(settings).map_err(|error| anyhow!("--audit-log-path: {error}"))?;
     tracing::info!(path = %config.path.display(), "calls are recorded in the audit log");
     Ok(Some(audit_log))
-}
-
-/// Waits up to `timeout` for all queued records to be written. Any that remain are lost.
-pub(crate) async fn finish(audit_log: AuditLog, timeout: Duration) {
-    let _ = tokio::time::timeout(timeout, audit_log.flush()).await;
 }

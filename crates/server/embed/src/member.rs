@@ -93,7 +93,7 @@ impl MemberControl {
         };
 
         // After a panic, continue with the remaining components. The thread group records it.
-        while threads::catch_panic(|| components.stop(&runtime)).is_err() {}
+        while threads::catch_panic(|| components.stop()).is_err() {}
         if let Some(member) = &member {
             startup_log::log_peer_listeners(&member.urls, "stopped serving peer traffic");
         }
@@ -324,7 +324,7 @@ impl Components {
     }
 
     /// Stops each component before those that it uses.
-    fn stop(&mut self, runtime: &Runtime) {
+    fn stop(&mut self) {
         self.stop_serving_clients();
         if let Some(archive) = self.archive.take() {
             archive.finish();
@@ -342,7 +342,7 @@ impl Components {
             peer_server.shutdown(Duration::ZERO);
         }
         if let Some(audit_log) = self.audit_log.take() {
-            runtime.block_on(audit::finish(audit_log, DRAIN_TIMEOUT));
+            audit_log.flush_or_report();
         }
     }
 }

@@ -29,7 +29,7 @@ fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
 
     let exit_code = run_command_line();
-    mainstay_logging::flush();
+    mainstay_logging::flush_before_exit();
     exit_code
 }
 

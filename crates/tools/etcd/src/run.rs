@@ -19,7 +19,7 @@ use crate::{descriptors, memory};
 /// responses. This leaves time for the archive. By default, the sum is 20 seconds, and thus shorter
 /// than the kubelet's grace period.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(13);
-/// How long the process then waits for its last log line to be written.
+/// How long the process then waits for its logs, and again for the report of any lost lines.
 const LAST_LOG_LINE_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Runs the member until a stop signal arrives, and then exits with that signal. Once clients are
@@ -100,7 +100,7 @@ fn start_shutdown_watchdog(config: &Config, exit_code: u8, cause: String) {
     let exit_after_timeout = move || {
         std::thread::sleep(timeout);
         tracing::error!(cause, "a thread or the disk is delaying the shutdown; exiting now");
-        mainstay_logging::flush_within(LAST_LOG_LINE_TIMEOUT);
+        mainstay_logging::flush_before_exit_within(LAST_LOG_LINE_TIMEOUT);
         std::process::exit(exit_code.into())
     };
 
@@ -131,7 +131,7 @@ fn exit_code_for_stop(cause: &StopCause) -> u8 {
 /// be killed this way, so in that case this function returns `Ok`.
 pub(crate) fn exit_with_signal(signal: i32) -> std::io::Result<()> {
     if std::process::id() != 1 {
-        mainstay_logging::flush();
+        mainstay_logging::flush_before_exit();
         signal_hook::low_level::emulate_default_handler(signal)?;
     }
     Ok(())

@@ -3,14 +3,16 @@
 use std::io::{BufRead as _, BufReader, Write};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_testing::signal::{self, Signal};
 use mainstay_testing::{TIMEOUT, until, until_some};
 use tracing::level_filters::LevelFilter;
 
 use super::*;
-use crate::{Logger, LoggerSettings, Outputs};
+use crate::server_log::LogOutput;
+use crate::sink::Sink;
+use crate::{LogDestination, LogLineFormat, Logger, LoggerSettings, Outputs};
 
 /// An output in memory. Clones share their state.
 #[derive(Clone, Default)]
@@ -25,7 +27,8 @@ struct FakeOutput {
 impl FakeOutput {
     fn start_queue(&self, bytes_max: usize) -> Arc<OutputQueue> {
         let sink = Sink::Writer(Box::new(self.clone()));
-        OutputQueue::start(sink, LogLineFormat::Json, bytes_max).unwrap()
+        let output = LogOutput { sink, format: LogLineFormat::Json };
+        Arc::new(OutputQueue::start("fake", output, bytes_max).unwrap())
     }
 
     fn lines(&self) -> Vec<String> {
@@ -86,7 +89,6 @@ fn hung_output_delays_neither_caller_nor_other_output_and_catches_up_in_order() 
 fn full_queue_drops_oldest_lines_and_reports_them_once() {
     let output = FakeOutput::default();
     let queue = output.start_queue(3 * (1 + LINE_OVERHEAD_BYTES));
-    let count_before = dropped_line_count();
 
     let hang = output.gate.lock();
     push(&queue, "a");
@@ -94,8 +96,7 @@ fn full_queue_drops_oldest_lines_and_reports_them_once() {
     for text in ["b", "c", "d", "e", "f"] {
         push(&queue, text);
     }
-    // Other tests in this process drop lines too.
-    assert!(dropped_line_count() >= count_before + 2);
+    assert_eq!(queue.counts().lost, 2);
 
     drop(hang);
     until("the last line is written", || output.lines().last().is_some_and(|line| line == "f"));
@@ -119,13 +120,33 @@ fn failed_writes_are_reported_when_output_recovers() {
     output.is_failing.store(true, Ordering::SeqCst);
     push(&queue, "a");
     push(&queue, "b");
-    until("both writes have failed", || queue.state.lock().last_finished_number == 2);
+    until("both writes have failed", || queue.counts().lost == 2);
 
     output.is_failing.store(false, Ordering::SeqCst);
     push(&queue, "c");
     until("the output has two lines", || output.lines().len() == 2);
     assert_eq!(parse_dropped_count(&output.lines()[0]), 2);
     assert_eq!(output.lines()[1], "c");
+}
+
+#[test]
+fn abandoned_lines_are_counted_once_and_written_if_output_recovers() {
+    let output = FakeOutput::default();
+    let queue = output.start_queue(2 * (1 + LINE_OVERHEAD_BYTES));
+    let shared = queue.shared();
+
+    let hang = output.gate.lock();
+    push(&queue, "a");
+    until("the first write hangs", || output.started_write_count.load(Ordering::SeqCst) == 1);
+    for text in ["b", "c", "d"] {
+        push(&queue, text);
+    }
+    assert!(!shared.flush(Instant::now(), Duration::ZERO));
+    assert_eq!((shared.abandon(), shared.take_unreported_count()), (3, 1));
+    assert_eq!((shared.abandon(), shared.take_unreported_count()), (0, 0));
+
+    drop(hang);
+    until("the remaining lines are written", || output.lines() == ["a", "c", "d"]);
 }
 
 /// Tells a copy of the test binary to act as a server, and how to end.
@@ -136,6 +157,10 @@ const SERVER_LINE_COUNT: usize = 90;
 fn run_server(ending: &str) -> ! {
     mainstay_env_os::exit_on_panic();
     mainstay_env_os::prepare_process();
+    if ending == "panic with hung queue" {
+        panic_with_hung_queue();
+    }
+
     crate::init_for_server(&LoggerSettings::default()).unwrap();
     for _ in 0..SERVER_LINE_COUNT {
         tracing::info!(padding = "x".repeat(50_000), "queued line");
@@ -145,6 +170,20 @@ fn run_server(ending: &str) -> ! {
     assert_ne!(ending, "panic", "on purpose");
     std::thread::sleep(TIMEOUT);
     panic!("no signal arrived");
+}
+
+/// Panics while two lines wait in a queue outside the server's log, which is not standard error.
+fn panic_with_hung_queue() -> ! {
+    let outputs = vec![LogDestination::File("/dev/null".into())];
+    crate::init_for_server(&LoggerSettings { outputs, ..LoggerSettings::default() }).unwrap();
+
+    let output = FakeOutput::default();
+    let queue = output.start_queue(1 << 20);
+    let _hang = output.gate.lock();
+    push(&queue, "a");
+    push(&queue, "b");
+    io::stdout().write_all(b"\nlogged\n").unwrap();
+    panic!("on purpose");
 }
 
 /// Runs the current test again as a server, and returns once that has queued its lines. In the
@@ -196,4 +235,11 @@ fn panic_ends_process_although_standard_error_hangs() {
     let mut server = spawn_server("panic");
     let status = until_some("the server exits", || server.try_wait().unwrap());
     assert_eq!(status.code(), Some(2));
+}
+
+#[test]
+fn panic_reports_lines_of_any_hung_queue_on_standard_error() {
+    let output = spawn_server("panic with hung queue").wait_with_output().unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(stderr.matches(r#""output":"fake","lost-lines":2}"#).count(), 1, "{stderr}");
 }

@@ -4,6 +4,7 @@
 //! conflict with other processes. The ignored tests compare Mainstay with upstream etcd.
 //! The shared helpers are in `process` and `http`.
 
+mod audit_log;
 mod auto_tls;
 mod config_sources;
 mod data_dir;

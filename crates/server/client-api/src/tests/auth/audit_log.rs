@@ -57,8 +57,8 @@ impl AuditFixture {
     }
 
     /// Returns all records, after asserting that none was lost or contains [`SECRET`].
-    async fn read_records(&self) -> Vec<Value> {
-        self.audit_log.flush().await;
+    fn read_records(&self) -> Vec<Value> {
+        self.audit_log.flush_or_report();
         assert_eq!(self.audit_log.counts().lost, 0);
         let text = std::fs::read_to_string(&self.path).expect("the file");
         assert!(!text.contains(SECRET), "{text}");
@@ -96,7 +96,7 @@ fn audit_log_records_every_rpc() {
         called_methods
     });
 
-    let records = run(fixture.read_records());
+    let records = fixture.read_records();
     let bob_records = records.iter().filter(|record| {
         record["user"] == "bob" || record["call"] == "etcdserverpb.Auth/Authenticate"
     });
@@ -202,7 +202,7 @@ fn audit_log_omits_values_passwords_and_tokens() {
         assert_eq!(revision, 2);
     });
 
-    let records = run(fixture.read_records());
+    let records = fixture.read_records();
     let txn =
         records.iter().find(|record| record["call"] == "etcdserverpb.KV/Txn").expect("the txn");
     let expected = json!([
@@ -254,7 +254,7 @@ fn audit_log_records_canceled_call() {
         drop(response);
         let is_canceled_campaign =
             |record: &Value| record["code"] == "Canceled" && record["items"][0]["op"] == "campaign";
-        while !fixture.read_records().await.iter().any(is_canceled_campaign) {
+        while !fixture.read_records().iter().any(is_canceled_campaign) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
@@ -286,7 +286,7 @@ fn waiting_calls_do_not_use_up_audit_log_capacity() {
         for record in pending_records {
             record.finish(Ok(()), &[]).await;
         }
-        assert_eq!(fixture.read_records().await.len(), record_count);
+        assert_eq!(fixture.read_records().len(), record_count);
     });
 }
 
@@ -322,7 +322,43 @@ fn full_audit_log_delays_only_calls_that_are_recorded() {
         let calls = async { tokio::join!(put, failing_read, successful_reads) };
         tokio::time::timeout(TIMEOUT, calls).await.expect("successful reads are not blocked");
 
-        assert_eq!(fixture.read_records().await.len(), 2);
+        assert_eq!(fixture.read_records().len(), 2);
+    });
+}
+
+#[test]
+fn full_audit_log_delays_only_reads_of_recorded_keys() {
+    let rules = "rules:
+- {detail: keys, calls: [Range], prefixes: [/secrets/]}
+- {detail: none, calls: [Range], outcomes: done}";
+    let policy = AuditPolicy::parse(rules, &["etcdserverpb.KV/Range"]).expect("a policy");
+    let fixture = AuditFixture::start_with_policy("audit-prefixes", policy);
+    run(async {
+        let client = GrpcClient::connect(&fixture.member.address()).await;
+        let read = async |key: &'static str| {
+            let request = pb::RangeRequest { key: key.into(), ..Default::default() };
+            assert_eq!(client.call("/etcdserverpb.KV/Range", &request).await.text, "");
+        };
+        let slots: Vec<_> = (0..AUDIT_QUEUE_BYTES_MAX / AUDIT_RECORD_BYTES_MAX)
+            .map(|_| fixture.audit_log.try_reserve().expect("a free slot"))
+            .collect();
+
+        let is_full = Cell::new(true);
+        let recorded_read = async {
+            read("/secrets/a").await;
+            assert!(!is_full.get(), "the recorded read has not waited");
+        };
+        let other_reads = async {
+            for _ in 0..10 {
+                read("/pods/a").await;
+            }
+            is_full.set(false);
+            drop(slots);
+        };
+        let calls = async { tokio::join!(recorded_read, other_reads) };
+        tokio::time::timeout(TIMEOUT, calls).await.expect("other reads are not blocked");
+
+        assert_eq!(fixture.read_records().len(), 1);
     });
 }
 
@@ -368,11 +404,7 @@ fn full_audit_log_does_not_delay_cleanup_of_canceled_lock() {
 
         // The second call is waiting as soon as it watches the lock holder's key.
         let wait_for_watch = async {
-            while !fixture
-                .read_records()
-                .await
-                .iter()
-                .any(|record| record.to_string().contains("Watch"))
+            while !fixture.read_records().iter().any(|record| record.to_string().contains("Watch"))
             {
                 tokio::task::yield_now().await;
             }
