@@ -109,7 +109,7 @@ impl Default for PeerStats {
     }
 }
 
-/// Network metrics for all peers, including removed members.
+/// Network metrics for all current peers.
 #[derive(Debug, Default)]
 pub struct NetworkStats {
     peers: Mutex<BTreeMap<MemberId, Arc<PeerStats>>>,
@@ -119,6 +119,11 @@ impl NetworkStats {
     /// Returns the metrics for `member`, creating them on first use.
     pub fn for_peer(&self, member: MemberId) -> Arc<PeerStats> {
         Arc::clone(self.peers.lock().entry(member).or_default())
+    }
+
+    /// Stops reporting the metrics for `member`.
+    pub fn remove_peer(&self, member: MemberId) {
+        self.peers.lock().remove(&member);
     }
 
     /// Returns the metrics of every peer, ordered by member ID.

@@ -70,6 +70,10 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
                 "removed remote peer"
             );
         }
+        // An unknown sender that has become a member has a new `Peer`, but keeps its metrics.
+        if new_table.find(*id).is_none() {
+            shared.stats.remove_peer(*id);
+        }
     }
 }
 

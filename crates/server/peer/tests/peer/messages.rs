@@ -226,6 +226,20 @@ fn removing_peer_closes_streams_in_both_directions() {
     removed_node.wait_for_disconnect(node);
 }
 
+#[test]
+fn removing_peer_removes_only_its_metrics() {
+    let nodes = start_cluster(3);
+    let node = &nodes[0];
+    let reported_ids = || -> Vec<MemberId> {
+        node.transport.stats().all_peers().into_iter().map(|(id, _)| id).collect()
+    };
+    assert_eq!(reported_ids(), [nodes[1].id(), nodes[2].id()]);
+
+    node.fake.removed_members.lock().insert(nodes[2].id());
+    node.update_members(&[node.as_member(), nodes[1].as_member()]);
+    assert_eq!(reported_ids(), [nodes[1].id()]);
+}
+
 impl TestNode {
     /// Waits until `peer` is disconnected from this member.
     fn wait_for_disconnect(&self, peer: &TestNode) {
