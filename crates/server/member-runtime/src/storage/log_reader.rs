@@ -32,6 +32,8 @@ impl LogReader {
 
     fn read_entries(&mut self, shared: &Shared, request: LogRead) {
         let LogRead { to: follower, from: first_index, last: last_entry } = request;
+        let membership = shared.published.owned_membership();
+        self.readers.retain(|id, _| !membership.is_removed(*id));
         let new_reader = || TailReader::new(&shared.options.wal_path());
         let reader = self.readers.entry(follower).or_insert_with(new_reader);
         let max_bytes = shared.hooks.tune(Tunable::LogReadBytes, READ_BYTES_MAX) as usize;
