@@ -1,6 +1,5 @@
-//! Benchmarks disk space reclamation: the bytes that a compaction writes, how soon the database
-//! file shrinks, client latency during a defragmentation, and how large the file grows when values
-//! of mixed sizes are rewritten.
+//! Benchmarks disk space reclamation: the bytes that a compaction writes, client latency during a
+//! defragmentation, and how large the file grows when values of mixed sizes are rewritten.
 //!
 //! Puts and reads are probed in an open loop, 1,000 per second each.
 
@@ -29,14 +28,8 @@ use crate::scenarios::compare::ComparisonConfig;
 const RETAINED_KEY_STRIDE: u64 = 10;
 /// Number of key ranges that one transaction deletes.
 const DELETES_PER_TXN: usize = 100;
-/// How long the file size is observed after the compaction.
-const OBSERVATION_TIME: Duration = Duration::from_secs(60);
 /// How long the latency of the undisturbed server is measured.
 const BASELINE_TIME: Duration = Duration::from_secs(20);
-/// Interval at which the file's size is read.
-const FILE_SIZE_INTERVAL: Duration = Duration::from_millis(250);
-/// The file counts as shrunk once its size is at most this multiple of the space in use.
-const SHRUNK_FILE_RATIO_MAX: f64 = 1.25;
 
 /// Number of times that some objects are rewritten and the history is compacted.
 const REWRITE_ROUNDS: usize = 36;
@@ -195,27 +188,10 @@ async fn collect_metrics(
         (bytes_written_after - bytes_written_before) as f64 / MB,
     );
 
-    let (shrink_result, shrink_span) =
-        run_timed(measure_time_to_shrink(&connection, &db_path, compaction_span.end)).await;
-    metrics.add(30, "time until the file is at most 1.25x the used size, s", shrink_result?);
-    let status = fetch_status(&connection).await?;
-    let written_bytes = process::read_stats(server.pid()).written_bytes - bytes_written_after;
-    metrics.add(31, "file after 60 s, MB", file_size_bytes(&db_path) / MB);
-    metrics.add(32, "in use after 60 s, MB", status.db_size_in_use as f64 / MB);
-    metrics.add(33, "written in these 60 s, MB", written_bytes as f64 / MB);
-
     let samples = probes.stop().await?;
-    for (position, phase, span) in [
-        (40, "before", baseline_span),
-        (50, "compacting", compaction_span),
-        (60, "60 s after", shrink_span),
-    ] {
-        metrics.add_latencies(position, phase, &samples, span);
-    }
+    metrics.add_latencies(40, "before", &samples, baseline_span);
+    metrics.add_latencies(50, "compacting", &samples, compaction_span);
 
-    // Create free space again, so that the defragmentation has something to reclaim.
-    fill_and_delete_most_keys(&server.endpoint, &connection, config).await?;
-    compact(&server.endpoint, &connection).await?;
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
     let warm_up_span = sleep_timed(Duration::from_millis(500)).await;
     metrics.add(70, "file before defragmenting, MB", file_size_bytes(&db_path) / MB);
@@ -285,29 +261,6 @@ pub(crate) async fn defragment(connection: &Connection) -> Result<(), GrpcError>
 
 async fn fetch_status(connection: &Connection) -> Result<pb::StatusResponse, GrpcError> {
     connection.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await
-}
-
-/// Observes the database file for [`OBSERVATION_TIME`]. Returns the seconds from `started_at` until
-/// it had shrunk, or infinity if it never did.
-async fn measure_time_to_shrink(
-    connection: &Connection,
-    db_path: &Path,
-    started_at: Instant,
-) -> Result<f64, GrpcError> {
-    let mut seconds_to_shrink = f64::INFINITY;
-    while started_at.elapsed() < OBSERVATION_TIME {
-        tokio::time::sleep(FILE_SIZE_INTERVAL).await;
-        if seconds_to_shrink.is_finite() {
-            continue;
-        }
-
-        let file_bytes = file_size_bytes(db_path);
-        let used_bytes = fetch_status(connection).await?.db_size_in_use as f64;
-        if file_bytes <= SHRUNK_FILE_RATIO_MAX * used_bytes {
-            seconds_to_shrink = started_at.elapsed().as_secs_f64();
-        }
-    }
-    Ok(seconds_to_shrink)
 }
 
 /// Returns the size of a file, or 0 if it cannot be read.

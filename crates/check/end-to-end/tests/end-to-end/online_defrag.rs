@@ -113,14 +113,20 @@ fn check_interrupted_defrag(final_kind: EtcdKind) {
         result.unwrap_or_else(|error| panic!("{step}: {error}"));
     };
     let db_path = spec.data_dir.join("member/snap/db");
-    let start_member = || -> StandaloneMember { mainstay_spec.run() };
+    // Only a file that is close to its quota shrinks without a delay of ten minutes.
+    let start_near_quota = |file_bytes: u64| -> StandaloneMember {
+        let quota_bytes = file_bytes + file_bytes / 5;
+        mainstay_spec.clone().flag(&format!("--quota-backend-bytes={quota_bytes}")).run()
+    };
 
-    let mut member = start_member();
+    let mut member = mainstay_spec.run();
     let revision =
         runtime.block_on(fragment_database(&member.endpoint())).expect("the writes succeed");
     let initial_bytes = std::fs::metadata(&db_path).expect("the file exists").len();
     let mut previous_bytes = initial_bytes;
     assert!(previous_bytes > 30 << 20, "{previous_bytes} bytes");
+    member.stop();
+    member = start_near_quota(initial_bytes);
 
     let load = Load::new(LoadOptions::background(1, revision, false));
     load.allow_failures(0);
@@ -138,7 +144,7 @@ fn check_interrupted_defrag(final_kind: EtcdKind) {
 
         member.kill();
         previous_bytes = std::fs::metadata(&db_path).expect("the file exists").len();
-        member = start_member();
+        member = start_near_quota(previous_bytes);
         let key_count =
             runtime.block_on(count_live_keys(&member.endpoint())).expect("the range succeeds");
         assert_eq!(

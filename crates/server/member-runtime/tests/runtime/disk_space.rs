@@ -146,7 +146,12 @@ fn db_file_shrinks_automatically_during_concurrent_puts() {
     let data_dir = TempDataDir::new("back");
     let (sender, event_receiver) = std::sync::mpsc::channel();
     let events = EventSink::new(move |event| drop(sender.send(event)));
-    let mut runtime = start_member(&data_dir, RuntimeOptions { events, ..long_timeout_options() });
+    let clock = Arc::new(ControlledClock::default());
+    // The request timeout derives from this one, and must not end when the clock advances.
+    let election_timeout = Duration::from_hours(1);
+    let options = RuntimeOptions { events, election_timeout, ..long_timeout_options() };
+    let mut runtime =
+        data_dir.start_with_clock(options, OsDisk, clock.clone()).expect("member starts");
 
     block_on(async {
         runtime.ready().await;
@@ -161,6 +166,9 @@ fn db_file_shrinks_automatically_during_concurrent_puts() {
         delete_most_keys_and_compact(&handle, KEY_COUNT).await;
 
         let backend = handle.backend();
+        wait_until("the space is free", || backend.size_in_use() < initial_bytes / 4).await;
+        clock.advance(Duration::from_mins(10));
+
         let started_at = Instant::now();
         wait_until("the file has shrunk", || {
             let live_bytes = backend.size_in_use();

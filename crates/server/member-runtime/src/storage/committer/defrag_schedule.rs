@@ -7,12 +7,9 @@ use std::time::Duration;
 
 /// Minimum free space in the file that justifies a non-urgent pass.
 const FREE_BYTES_MIN: u64 = 16 << 20;
-/// Percentage of free space above which a pass does not wait for [`LASTING_FREE_TIME`]. A routine
-/// compaction frees less, and new writes reuse that space within minutes.
-const HIGH_FREE_PERCENT: u64 = 40;
 /// Percentage of free space above which shrinking begins after [`LASTING_FREE_TIME`].
 pub(super) const LASTING_FREE_PERCENT: u64 = 20;
-/// How long moderate free space must persist before a pass. This exceeds the compaction interval
+/// How long free space must persist before a non-urgent pass. This exceeds the compaction interval
 /// (5 minutes for kube-apiserver), so that the file keeps the space that is regularly reused.
 const LASTING_FREE_TIME: Duration = Duration::from_secs(600);
 /// Percentage of free space above which an urgent pass begins.
@@ -84,8 +81,7 @@ impl DefragSchedule {
         let cooldown_end =
             self.cooldown.map_or(Duration::ZERO, |cooldown| cooldown.start + cooldown.duration);
 
-        let can_start_early = is_urgent || free_bytes * 100 > size * HIGH_FREE_PERCENT;
-        let delay = if can_start_early { Duration::ZERO } else { LASTING_FREE_TIME };
+        let delay = if is_urgent { Duration::ZERO } else { LASTING_FREE_TIME };
         let usage_stable_at = self.last_drop_at + STEADY_TIME;
         Some((eligible_since + delay).max(usage_stable_at).max(cooldown_end))
     }
@@ -138,8 +134,8 @@ mod tests {
     #[test]
     fn defrag_delay_depends_on_free_space_and_urgency() {
         for (size, size_in_use, is_urgent, expected_secs) in [
-            (1000, 599, false, Some(2)),
-            (1000, 600, false, Some(600)),
+            (1000, 1, false, Some(600)),
+            (1000, 799, false, Some(600)),
             (1000, 800, false, None),
             (16, 1, false, None),
             (16, 1, true, Some(2)),

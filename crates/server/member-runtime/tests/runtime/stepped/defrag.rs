@@ -1,4 +1,4 @@
-//! Tests of defragmentation right after a compaction, as in the usual recovery from NOSPACE.
+//! Tests of defragmentation after a compaction, both on request and in the background.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -198,7 +198,7 @@ fn db_file_does_not_shrink_while_member_is_idle() {
         cluster.nodes[0].disk.contents(cluster.nodes[0].options.db_path())
     };
     let initial_contents = read_db(&cluster);
-    cluster.run_for(Duration::from_secs(20));
+    cluster.run_for(Duration::from_mins(11));
     assert!(initial_size > 20_000_000);
     assert!(read_db(&cluster) == initial_contents);
 
@@ -206,4 +206,41 @@ fn db_file_does_not_shrink_while_member_is_idle() {
         cluster.put(0, 100).expect("put succeeds");
         handle.backend().size() < initial_size / 2
     });
+}
+
+/// Writes 30 MB of history in five minutes, and then compacts it, as kube-apiserver does. Returns
+/// the size of the file before each put.
+fn run_compaction_interval(cluster: &mut SteppedCluster) -> Vec<u64> {
+    let mut sizes = Vec::new();
+    for _ in 0..60 {
+        sizes.push(cluster.handle(0).backend().size());
+        cluster.put(0, 500_000).expect("put succeeds");
+        cluster.run_for(Duration::from_secs(5));
+    }
+    compact(cluster, 0);
+    sizes
+}
+
+#[test]
+fn db_file_keeps_space_that_is_reused_between_compactions() {
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
+    let mut sizes = Vec::new();
+    for _ in 0..4 {
+        sizes.extend(run_compaction_interval(&mut cluster));
+    }
+
+    assert!(sizes.is_sorted(), "the file has shrunk: {sizes:?}");
+    assert!(sizes.iter().all(|size| *size < 40_000_000), "the space is not reused: {sizes:?}");
+}
+
+#[test]
+fn db_file_near_quota_shrinks_right_after_compaction() {
+    let options = RuntimeOptions { quota_bytes: 36_000_000, ..RuntimeOptions::default() };
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &options);
+    run_compaction_interval(&mut cluster);
+    let handle = cluster.handle(0);
+    assert!(handle.backend().size() > 29_000_000, "{}", handle.backend().size());
+
+    cluster.run_for(Duration::from_secs(10));
+    assert!(handle.backend().size() < 5_000_000, "{}", handle.backend().size());
 }
