@@ -9,6 +9,7 @@ mod node;
 mod relays;
 mod requests;
 pub mod scenarios;
+mod tls;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use mainstay_testing::{MemberPorts, SimulatedHosts, TIMEOUT, free_ports};
 pub use node::ClusterNode;
 pub use relays::PeerRelays;
 pub use requests::ClusterNodeStatus;
+use tls::ClusterTls;
 
 use crate::{EtcdKind, TestDirectory, UpstreamVersion};
 
@@ -44,6 +46,8 @@ pub struct ClusterSpec {
     pub env_vars: Vec<(String, String)>,
     /// Whether peer traffic goes through [`PeerRelays`].
     pub with_relays: bool,
+    /// Whether clients and peers use TLS, and must present a certificate.
+    pub with_mutual_tls: bool,
     /// Whether each member runs in its own network namespace.
     pub on_hosts: bool,
     /// Whether each member has its data on its own volume.
@@ -104,6 +108,14 @@ impl ClusterSpec {
         self
     }
 
+    /// Requires TLS and a certificate from clients and peers. The certificate in
+    /// [`ProcessCluster::client_options`] is that of the user `root`.
+    #[must_use]
+    pub fn with_mutual_tls(mut self) -> ClusterSpec {
+        self.with_mutual_tls = true;
+        self
+    }
+
     /// Runs each member in its own network namespace, which requires root.
     #[must_use]
     pub fn on_hosts(mut self) -> ClusterSpec {
@@ -141,6 +153,7 @@ impl ClusterSpec {
         let hosts = self.on_hosts.then(|| Arc::new(SimulatedHosts::require(host_count)));
         let directory = TestDirectory::new(self.name);
         let relays = self.with_relays.then(PeerRelays::new).map(Arc::new);
+        let tls = self.with_mutual_tls.then(|| ClusterTls::create(directory.path()));
         // A worker thread lets connections close even while the test is not inside `block_on`.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -153,6 +166,7 @@ impl ClusterSpec {
             relays,
             login: None,
             hosts,
+            tls,
             runtime,
             spec: self,
             directory,
@@ -177,6 +191,7 @@ pub struct ProcessCluster {
     /// fail during them, because upstream drops all proposals while a transfer is pending.
     failed_upstream_transfers: Vec<std::ops::Range<Instant>>,
     hosts: Option<Arc<SimulatedHosts>>,
+    tls: Option<ClusterTls>,
     runtime: tokio::runtime::Runtime,
     spec: ClusterSpec,
     /// Declared last, so that the processes are killed before their data is removed.
@@ -227,6 +242,10 @@ impl ProcessCluster {
         node.binary = self.spec.binary.clone();
         node.mainstay_flags = self.spec.mainstay_flags.clone();
         node.env_vars = self.spec.env_vars.clone();
+        if let Some(tls) = &self.tls {
+            node.scheme = "https";
+            node.flags.extend(tls.member_flags());
+        }
         if let Some(hosts) = &self.hosts {
             node.assign_host(hosts, member);
         }
@@ -244,6 +263,14 @@ impl ProcessCluster {
     /// Returns the temporary directory that holds the members' data and logs.
     pub fn directory(&self) -> &std::path::Path {
         self.directory.path()
+    }
+
+    /// Replaces the members' certificate and key with new ones.
+    ///
+    /// # Panics
+    /// Panics unless the cluster was created [with TLS](ClusterSpec::with_mutual_tls).
+    pub fn renew_certificate(&self) {
+        self.tls.as_ref().expect("the cluster uses TLS").write_member_certificate();
     }
 
     /// Returns the client addresses of the initial members, as a value for `--endpoints`.

@@ -30,6 +30,8 @@ pub struct ClusterNode {
     pub advertised_peer_port: u16,
     /// Member ID, or 0 until it is known.
     pub id: u64,
+    /// Scheme of the client and peer URLs.
+    pub(super) scheme: &'static str,
     pub(super) upstream_version: UpstreamVersion,
     pub(super) data_dir: PathBuf,
     pub(super) flags: Vec<String>,
@@ -64,6 +66,7 @@ impl ClusterNode {
             peer_port,
             advertised_peer_port: peer_port,
             id: 0,
+            scheme: "http",
             upstream_version: UpstreamVersion::default(),
             data_dir,
             flags,
@@ -104,7 +107,12 @@ impl ClusterNode {
 
     /// Returns the advertised peer URL, which points to the relay if there is one.
     pub fn peer_url(&self) -> String {
-        format!("http://{}:{}", self.address, self.advertised_peer_port)
+        format!("{}://{}:{}", self.scheme, self.address, self.advertised_peer_port)
+    }
+
+    /// Adds a flag for this member only, from its next start on.
+    pub fn add_flag(&mut self, flag: &str) {
+        self.flags.push(flag.to_owned());
     }
 
     /// Returns the data directory.
@@ -147,8 +155,8 @@ impl ClusterNode {
     pub fn command(&self, extra_flags: &[String]) -> Command {
         let binary =
             self.binary.clone().unwrap_or_else(|| self.kind.binary_for(self.upstream_version));
-        let client_url = format!("http://{}", self.endpoint());
-        let peer_url = format!("http://{}:{}", self.address, self.peer_port);
+        let client_url = format!("{}://{}", self.scheme, self.endpoint());
+        let peer_url = format!("{}://{}:{}", self.scheme, self.address, self.peer_port);
         let member_flags = MemberFlags {
             advertised_peer_url: self.peer_url(),
             ..MemberFlags::new(&self.name, &self.data_dir, &client_url, &peer_url)

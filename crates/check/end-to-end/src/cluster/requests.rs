@@ -7,7 +7,7 @@ use anyhow::anyhow;
 use mainstay_client::{Client, ClientOptions};
 use mainstay_proto::etcdserverpb as pb;
 
-use super::{ClusterNode, ProcessCluster};
+use super::{ClusterNode, ClusterTls, ProcessCluster};
 
 /// Client-side timeout, far longer than the members' own. Without it, a `MoveLeader` request whose
 /// transfer was lost would never return.
@@ -51,6 +51,16 @@ fn require_header(header: Option<pb::ResponseHeader>) -> Result<pb::ResponseHead
 }
 
 impl ProcessCluster {
+    /// Returns the options with which a client connects to the members.
+    pub fn client_options(&self) -> ClientOptions {
+        ClientOptions {
+            credentials: self.login.clone(),
+            ca_file: self.tls.as_ref().map(ClusterTls::ca_file),
+            cert_and_key_files: self.tls.as_ref().map(ClusterTls::client_cert_and_key_files),
+            ..crate::long_timeouts::options()
+        }
+    }
+
     /// Connects to `member` and passes the client to `send_request`.
     ///
     /// # Errors
@@ -63,8 +73,7 @@ impl ProcessCluster {
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
-        let options =
-            ClientOptions { credentials: self.login.clone(), ..crate::long_timeouts::options() };
+        let options = self.client_options();
         self.runtime.block_on(query(self.nodes[member].endpoint(), options, send_request))
     }
 
@@ -233,7 +242,15 @@ impl ProcessCluster {
     /// # Errors
     /// Fails if the member is unreachable or does not reply.
     pub fn http_get(&self, member: usize, path: &str) -> anyhow::Result<String> {
-        crate::member::http_get(&self.nodes[member].endpoint(), path)
+        let endpoint = self.nodes[member].endpoint();
+        if self.tls.is_none() {
+            return crate::member::http_get(&endpoint, path);
+        }
+
+        let options = self.client_options();
+        let request = mainstay_client::http_get(&endpoint, &options, path);
+        let call = async { tokio::time::timeout(REQUEST_TIMEOUT, request).await };
+        Ok(self.runtime.block_on(call)??)
     }
 
     /// Returns the cluster version that `member` reports at `/version`.
