@@ -16,7 +16,7 @@ introduction: |
 
 gaps: |
   - **Production.** No production use is known, and we ran every check ourselves, including the suites of other projects.
-  - **Time.** No check keeps a cluster running for long enough to reveal a slow leak.
+  - **Time.** No check keeps a cluster running for days. The check `endurance` advances the clocks instead, so it cannot reveal a leak of a few bytes per request.
   - **Real hardware and networks.** The members of a cluster share one amd64 machine. Network faults are injected, and power cuts happen in a virtual machine.
   - **Some of upstream's tests.** We do not run etcd's unit and integration tests, or Kubernetes' end-to-end tests.
   - **Cloud storage.** Backups to Amazon S3, Google Cloud Storage and NFS are untested.
@@ -366,9 +366,15 @@ sections:
     checks:
       - name: other-integration
         claim: The remaining tests of running binaries pass
-        command: ".ci/shipped .ci/test soak --test end-to-end -- --skip vm::power_cuts --skip long_run:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip client_faults:: --skip raft_oracle:: --skip packages:: --skip attributed_to_cpu_limit"
+        command: ".ci/shipped .ci/test soak --test end-to-end -- --skip vm::power_cuts --skip long_run:: --skip endurance:: --skip mixed:: --skip swap:: --skip archive:: --skip memory:: --skip stalls:: --skip attacks:: --skip go_clients:: --skip node_client:: --skip python_client:: --skip rust_client:: --skip client_faults:: --skip raft_oracle:: --skip packages:: --skip attributed_to_cpu_limit"
         needs: *tools
         work: *tests
+      - name: endurance
+        claim: Memory, threads, descriptors, files and metrics level off while the members' clocks advance by 30 days
+        # A preloaded library moves the clocks, which the static binaries of a release would ignore.
+        command: ".ci/test soak --test end-to-end endurance:: --no-capture"
+        needs: *tools
+        work: {days: '(\d+) days in \d+ rounds', bases: '(\d+) new bases'}
       - name: cpu-limit
         claim: If a CPU limit delays a request, the diagnosis names that limit
         command: .ci/shipped .ci/test soak --test end-to-end attributed_to_cpu_limit
