@@ -46,6 +46,12 @@ pub(crate) fn may_have_lost_end(
     end: &SegmentEnd,
     segment_bytes: u64,
 ) -> Result<bool, WalError> {
+    let find_successor = || find_unnamed_successor(disk, dir, last_segment.name, end.crc);
+    // A disk that loses a rename also loses the truncation after it, so the length shows nothing.
+    if end.offset >= segment_bytes && find_successor()? == Some(UnnamedSegment::WithEntries) {
+        return Ok(true);
+    }
+
     let len = last_segment.file.len().context("measure", &last_segment.path)?;
     let written_end = end.torn_tail.as_ref().map(|tail| tail.offset + tail.bytes);
     let ends_within_write =
@@ -54,27 +60,41 @@ pub(crate) fn may_have_lost_end(
         return Ok(false);
     }
 
-    let exists = |path: &Path| Ok(disk.metadata(path).context("look at", path)?.is_some());
-    if exists(&repair_marker_path(last_segment, len))? {
+    let measure = |path: &Path| -> Result<Option<u64>, WalError> {
+        Ok(disk.metadata(path).context("look at", path)?.map(|metadata| metadata.len))
+    };
+    if measure(&repair_marker_path(last_segment, len))?.is_some() {
         return Ok(false);
     }
 
     // Upstream appends to a file wherever it has no preallocated space. That is beyond the size of
-    // a full segment, or after a repair, which removes that space for good.
-    let is_full = len >= segment_bytes;
-    let is_appended_to =
-        if is_full { ends_within_write } else { exists(&last_segment.backup_path())? };
-    Ok(!is_appended_to && !has_unnamed_successor(disk, dir, last_segment.name, end.crc)?)
+    // a full segment, or after a repair, which removes that space for good. Unlike the backup of
+    // our own repair, that of upstream's first one includes the space.
+    let backup_len = measure(&last_segment.backup_path())?;
+    let is_appended_to = match (len >= segment_bytes, ends_within_write) {
+        (true, _) => ends_within_write,
+        (false, true) => backup_len.is_some_and(|backup_len| backup_len >= segment_bytes),
+        (false, false) => backup_len.is_some(),
+    };
+    Ok(!is_appended_to && find_successor()? != Some(UnnamedSegment::Empty))
 }
 
-/// Returns whether a temporary file holds the start of the segment after `name`, which ends with
-/// the checksum `crc`. That segment then never got a name, and so cannot have been lost.
-fn has_unnamed_successor(
+/// The contents of a segment in a temporary file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnnamedSegment {
+    /// Only the records that precede its rename. It never had a name, and so cannot have been lost.
+    Empty,
+    /// It did have a name, and the disk has lost the rename.
+    WithEntries,
+}
+
+/// Looks for a temporary file with the segment after `name`, which ends with the checksum `crc`.
+fn find_unnamed_successor(
     disk: &dyn Disk,
     dir: &Path,
     name: SegmentName,
     crc: u32,
-) -> Result<bool, WalError> {
+) -> Result<Option<UnnamedSegment>, WalError> {
     for path in [temporary_path(dir, 0), temporary_path(dir, 1)] {
         if disk.metadata(&path).context("look at", &path)?.is_none() {
             continue;
@@ -89,11 +109,13 @@ fn has_unnamed_successor(
             Ok(record_count <= UNNAMED_RECORDS_MAX)
         });
         match result {
-            // With more records, the file did have a name, and the disk has lost the rename.
-            Ok(_) if (1..=UNNAMED_RECORDS_MAX).contains(&record_count) => return Ok(true),
             Err(error @ WalError::Disk { .. }) => return Err(error),
+            _ if record_count > UNNAMED_RECORDS_MAX => {
+                return Ok(Some(UnnamedSegment::WithEntries));
+            }
+            Ok(_) if record_count > 0 => return Ok(Some(UnnamedSegment::Empty)),
             _ => {}
         }
     }
-    Ok(false)
+    Ok(None)
 }

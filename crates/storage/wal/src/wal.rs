@@ -231,8 +231,8 @@ impl Wal {
         let may_have_lost_end =
             lost_end::may_have_lost_end(&*disk, dir, last_segment, &end, options.segment_bytes)?;
 
-        // The trace of a crash that explains a short file may not last until the next startup. The
-        // sign of a real loss stays, because a repair of the member opens the log again.
+        // The trace of a crash that explains a short file may not last until the next startup. After
+        // a lost segment, the file stays short, because a repair of the member opens the log again.
         if !may_have_lost_end && original_len < end.offset + SPARE_BYTES_MIN {
             match extend_segment(last_segment, end.offset, options) {
                 Err(error) if !error.may_retry() => return Err(error),

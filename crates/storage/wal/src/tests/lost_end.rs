@@ -154,6 +154,20 @@ fn lost_rename_of_segment_with_entries_is_detected() {
     let disk = disk_with_log(&[3_000, 10]);
     undo_last_rename(&disk, "0.tmp");
     assert!(may_have_lost_end(&disk));
+
+    // The truncation of the old segment follows the rename, so it is probably lost too.
+    let path = last_segment_path(&disk);
+    disk.install(&path, &[disk.contents(&path).unwrap(), vec![0; 1_024]].concat());
+    assert!(may_have_lost_end(&disk));
+}
+
+#[test]
+fn backup_of_earlier_torn_write_does_not_hide_truncation() {
+    let disk = disk_with_log(&[450]);
+    let path = last_segment_path(&disk);
+    disk.install(format!("{path}.broken"), &disk.contents(&path).unwrap()[..300]);
+    truncate_last_segment(&disk, 100);
+    assert!(may_have_lost_end(&disk));
 }
 
 #[test]
