@@ -32,45 +32,72 @@ const LOGGED_PAGES_MAX: usize = 1024;
 pub(crate) fn register_handler(shared: &Arc<Shared>) {
     let weak_shared = Arc::downgrade(shared);
     let reported_pages = Mutex::new(BTreeSet::new());
-    let has_reported_bad_sector = AtomicBool::new(false);
+    let is_stop_queued = AtomicBool::new(false);
+    let has_stopped = Arc::new(Mutex::new(false));
     shared.backend.set_damage_callback(Arc::new(move |error| {
         let Some(shared) = weak_shared.upgrade() else { return };
-        if let Error::Damaged { path, page, offset, reason } = error {
-            let mut reported_pages = reported_pages.lock();
-            if reported_pages.len() >= LOGGED_PAGES_MAX {
-                return;
-            }
-
-            let is_first_report = reported_pages.insert(*page);
-            if is_first_report {
-                shared.stats.damaged_pages.inc();
-                drop(reported_pages);
-                let damage = RecordedDamage {
-                    cluster: shared.identity.cluster,
-                    member: shared.identity.member,
-                    file: path.display().to_string(),
-                    offset: *offset,
-                    description: reason.clone(),
-                };
-                report_damaged_page(&shared, *page, damage);
-            }
-        } else if can_repair_from_peers(&shared)
-            && !has_reported_bad_sector.swap(true, Ordering::Relaxed)
+        let fault = PageFault::new(&shared, error);
+        if let PageFault::Damage { page, damage } = &fault
+            && is_first_report(&reported_pages, *page)
         {
-            let description = error.to_string();
-            with_disk_access(&shared, move |shared| stop_for_bad_sector(shared, &description));
+            report_damaged_page(&shared, *page, damage);
+        }
+        if !can_repair_from_peers(&shared) {
+            return;
+        }
+
+        let disk_threads = shared.disk_threads.clone();
+        let has_stopped = Arc::clone(&has_stopped);
+        let stop = move || {
+            // A thread that fails because of this page must not end the process before the marker
+            // is written, even if another thread is writing it.
+            let mut has_stopped = has_stopped.lock();
+            if !*has_stopped {
+                fault.stop_member(&shared);
+                *has_stopped = true;
+            }
+        };
+        if mainstay_env_os::may_wait_for_disk() {
+            stop();
+        } else if !is_stop_queued.swap(true, Ordering::Relaxed) {
+            disk_threads.lane(DiskLane::Member).spawn(stop);
         }
     }));
 }
 
-/// Runs `work` at once if the calling thread may wait for the disk, and otherwise on a disk thread.
-fn with_disk_access(shared: &Arc<Shared>, work: impl FnOnce(&Shared) + Send + 'static) {
-    if mainstay_env_os::may_wait_for_disk() {
-        return work(shared);
+/// Why a page could not be read.
+enum PageFault {
+    Damage { page: u64, damage: RecordedDamage },
+    BadSector { description: String },
+}
+
+impl PageFault {
+    fn new(shared: &Shared, error: &Error) -> PageFault {
+        let Error::Damaged { path, page, offset, reason } = error else {
+            return PageFault::BadSector { description: error.to_string() };
+        };
+        let damage = RecordedDamage {
+            cluster: shared.identity.cluster,
+            member: shared.identity.member,
+            file: path.display().to_string(),
+            offset: *offset,
+            description: reason.clone(),
+        };
+        PageFault::Damage { page: *page, damage }
     }
 
-    let job_shared = Arc::clone(shared);
-    shared.disk_threads.lane(DiskLane::Member).spawn(move || work(&job_shared));
+    /// Prepares the repair at the next startup, which needs the disk, and stops the member.
+    fn stop_member(&self, shared: &Shared) {
+        match self {
+            PageFault::Damage { page, damage } => stop_for_damaged_page(shared, *page, damage),
+            PageFault::BadSector { description } => stop_for_bad_sector(shared, description),
+        }
+    }
+}
+
+fn is_first_report(reported_pages: &Mutex<BTreeSet<u64>>, page: u64) -> bool {
+    let mut reported_pages = reported_pages.lock();
+    reported_pages.len() < LOGGED_PAGES_MAX && reported_pages.insert(page)
 }
 
 fn can_repair_from_peers(shared: &Shared) -> bool {
@@ -104,7 +131,8 @@ fn stop_for_bad_sector(shared: &Shared, description: &str) {
     ));
 }
 
-fn report_damaged_page(shared: &Arc<Shared>, page: u64, damage: RecordedDamage) {
+fn report_damaged_page(shared: &Shared, page: u64, damage: &RecordedDamage) {
+    shared.stats.damaged_pages.inc();
     mainstay_events::emit!(
         shared.options.events,
         Damage,
@@ -121,10 +149,7 @@ fn report_damaged_page(shared: &Arc<Shared>, page: u64, damage: RecordedDamage) 
             "intact pages are still served; try `etcdctl snapshot save` now, while the system's \
              cache may hold a good copy; otherwise `etcdutl repair` reports what can be recovered"
         );
-        return;
     }
-
-    with_disk_access(shared, move |shared| stop_for_damaged_page(shared, page, &damage));
 }
 
 fn stop_for_damaged_page(shared: &Shared, page: u64, damage: &RecordedDamage) {
