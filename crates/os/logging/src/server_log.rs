@@ -40,17 +40,20 @@ fn server_queues() -> impl Iterator<Item = &'static Arc<OutputQueue>> {
 pub(crate) struct ServerLog {
     pub(crate) queues: Vec<Arc<OutputQueue>>,
     format: LogLineFormat,
-    has_stderr: bool,
+    /// A queue for standard error, unless that is one of the outputs. It is started early, because
+    /// an exit may be unable to start a thread.
+    last_resort: Option<Arc<OutputQueue>>,
 }
 
 impl ServerLog {
     pub(crate) fn start(settings: &LoggerSettings) -> io::Result<ServerLog> {
         let LoggerSettings { format, outputs, rotation, .. } = settings;
         let start = |output| start_queue(output, *rotation, *format).map(Arc::new);
+        let lacks_stderr = !outputs.contains(&LogDestination::Stderr);
         Ok(ServerLog {
             queues: outputs.iter().map(start).collect::<io::Result<_>>()?,
             format: *format,
-            has_stderr: outputs.contains(&LogDestination::Stderr),
+            last_resort: lacks_stderr.then(|| start(&LogDestination::Stderr)).transpose()?,
         })
     }
 
@@ -58,15 +61,8 @@ impl ServerLog {
     /// too, because the outputs may be on the disk that the error is about.
     pub(crate) fn write_last_report(&self, message: &str, json_fields: String) {
         let line = render_line(self.format, Level::ERROR, message, json_fields);
-        for queue in &self.queues {
+        for queue in self.queues.iter().chain(&self.last_resort) {
             queue.push(line.clone());
-        }
-
-        // Standard error may hang too, so write to it only through a queue.
-        if !self.has_stderr
-            && let Ok(queue) = start_queue(&LogDestination::Stderr, None, self.format)
-        {
-            queue.push(line);
         }
     }
 }
