@@ -102,6 +102,11 @@ async fn count_live_keys(endpoint: &str) -> anyhow::Result<i64> {
     Ok(response.into_inner().count)
 }
 
+async fn read_db_size(endpoint: &str) -> anyhow::Result<i64> {
+    let response = connect(endpoint).await?.maintenance().status(pb::StatusRequest {}).await?;
+    Ok(response.into_inner().db_size)
+}
+
 /// Kills a member repeatedly while its database shrinks, and then starts `final_kind` on the file.
 fn check_interrupted_defrag(final_kind: EtcdKind) {
     let directory = TestDirectory::new("space");
@@ -113,9 +118,13 @@ fn check_interrupted_defrag(final_kind: EtcdKind) {
         result.unwrap_or_else(|error| panic!("{step}: {error}"));
     };
     let db_path = spec.data_dir.join("member/snap/db");
-    // Only a file that is close to its quota shrinks without a delay of ten minutes.
-    let start_near_quota = |file_bytes: u64| -> StandaloneMember {
-        let quota_bytes = file_bytes + file_bytes / 5;
+    // Only a database that is close to its quota shrinks without a delay of ten minutes. The size
+    // that counts is less than the file's length.
+    let start_near_quota = || -> StandaloneMember {
+        let member = mainstay_spec.run();
+        let db_bytes = runtime.block_on(read_db_size(&member.endpoint())).expect("a status");
+        member.stop();
+        let quota_bytes = db_bytes + db_bytes / 8;
         mainstay_spec.clone().flag(&format!("--quota-backend-bytes={quota_bytes}")).run()
     };
 
@@ -126,7 +135,7 @@ fn check_interrupted_defrag(final_kind: EtcdKind) {
     let mut previous_bytes = initial_bytes;
     assert!(previous_bytes > 30 << 20, "{previous_bytes} bytes");
     member.stop();
-    member = start_near_quota(initial_bytes);
+    member = start_near_quota();
 
     let load = Load::new(LoadOptions::background(1, revision, false));
     load.allow_failures(0);
@@ -144,7 +153,7 @@ fn check_interrupted_defrag(final_kind: EtcdKind) {
 
         member.kill();
         previous_bytes = std::fs::metadata(&db_path).expect("the file exists").len();
-        member = start_near_quota(previous_bytes);
+        member = start_near_quota();
         let key_count =
             runtime.block_on(count_live_keys(&member.endpoint())).expect("the range succeeds");
         assert_eq!(
