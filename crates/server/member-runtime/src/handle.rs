@@ -553,7 +553,7 @@ impl MemberHandle {
         self.shared.read_pool.queue.run(work).await
     }
 
-    /// Runs `work` on a thread that may wait for the disk. It must not wait for anything else.
+    /// Runs `work` on a thread that may wait for the disk. It must not wait for the network.
     ///
     /// # Errors
     /// Returns `Stopped` if those threads have exited after a panic.

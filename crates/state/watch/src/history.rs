@@ -16,7 +16,8 @@ use std::sync::Arc;
 use mainstay_types::KeyRange;
 use mainstay_types::limits::{
     WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX, WATCH_CATCHUP_WATCHERS_MAX,
-    WATCH_HISTORY_READS_MAX, WATCH_LIVE_DISK_READS_MAX, WATCH_REPLAY_DISK_READS_MAX,
+    WATCH_HISTORY_READS_MAX, WATCH_LIVE_DISK_READS_MAX, WATCH_RECENT_REVISIONS_MAX,
+    WATCH_REPLAY_DISK_READS_MAX,
 };
 
 use crate::event::{EventBatch, EventKind, NeedsHistory, SharedEventBatch};
@@ -62,7 +63,7 @@ pub enum RowSource {
 /// The queues of the watchers that wait for the disk. Neither delays the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskQueue {
-    /// Watchers that were synced until the previous value of a new event was not cached.
+    /// Watchers that were synced until the previous value of a recent event was not cached.
     Live,
     /// All others.
     Replay,
@@ -299,7 +300,12 @@ impl WatchHub {
     }
 
     fn queue_for_disk(&mut self, slots: impl IntoIterator<Item = u32>) {
-        let is_live = |slot: &u32| self.watcher(*slot).lags_for_prev_kv;
+        // A watcher whose client has stalled since has to replay like any other.
+        let oldest_live_revision = self.revision - WATCH_RECENT_REVISIONS_MAX as i64;
+        let is_live = |slot: &u32| {
+            let watcher = self.watcher(*slot);
+            watcher.lags_for_prev_kv && watcher.next_revision >= oldest_live_revision
+        };
         let (live_slots, replaying_slots) = slots.into_iter().partition(is_live);
         self.push_to_disk_queue(DiskQueue::Live, live_slots);
         self.push_to_disk_queue(DiskQueue::Replay, replaying_slots);

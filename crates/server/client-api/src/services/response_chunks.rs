@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use mainstay_apply::deferred::ResponseEncoder;
-use mainstay_grpc::Status;
+use mainstay_grpc::{Status, errors};
 use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryReservation};
 use mainstay_mvcc::MvccError;
 use mainstay_types::limits::{
@@ -113,9 +113,7 @@ impl ChunkedResponse {
                     }
                 }
                 NextStep::BufferRemainder(reservation) => {
-                    // Reading from the cache first could leave the remainder half read.
-                    let read = move |_: &LocalMember| Ok(reader.read_remainder(reservation)?);
-                    for chunk in member.read_on_disk_thread(read).await? {
+                    for chunk in read_remainder(reader, reservation, member).await? {
                         // Sending fails only if the client has disconnected.
                         let _ = sender.send(Ok(chunk)).await;
                     }
@@ -150,6 +148,18 @@ async fn read_next_chunk(
         Err(KeyReadError::NoView) => Err(no_view_status()),
         Err(KeyReadError::Failed(status)) => Err(status),
     }
+}
+
+/// Runs [`ChunkReader::read_remainder`] on a disk thread. A miss on the read pool would leave the
+/// remainder half read.
+async fn read_remainder(
+    reader: ChunkReader,
+    reservation: MemoryReservation,
+    member: &LocalMember,
+) -> Result<Vec<Bytes>, Status> {
+    let timeout = stale_view_timeout(reader.memory_budget.limits());
+    let read = member.read_on_disk_thread(move |_| Ok(reader.read_remainder(reservation)?));
+    tokio::time::timeout(timeout, read).await.map_err(|_| errors::TIMEOUT.status())?
 }
 
 /// How a response continues after it has waited for its client.

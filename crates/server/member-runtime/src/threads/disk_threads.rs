@@ -2,7 +2,7 @@
 //!
 //! All of them start with the member, because a host can run out of process IDs later. They are
 //! divided into *lanes*, each with its own queue, so that one kind of work cannot starve another.
-//! A job waits for nothing but the disk.
+//! A job never waits for a client, a peer or memory.
 //!
 //! The watchdog ignores these threads. A client decides how long a job takes, and the `log` and
 //! `committer` threads already reveal a disk that hangs.

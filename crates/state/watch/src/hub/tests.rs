@@ -898,3 +898,16 @@ fn watcher_ahead_of_cold_replay_gets_its_own_read() {
     fixture.run_until_idle();
     assert_eq!(fixture.pending_reads(), [(RowSource::Cache, 10), (RowSource::Cache, 7)]);
 }
+
+#[test]
+fn live_watcher_that_has_fallen_far_behind_counts_as_replay() {
+    let mut fixture = HubFixture::new();
+    fixture.create_watcher(|request| request.prev_kv = true);
+    fixture.host.should_fail_prev_kv_reads = true;
+    fixture.publish_puts(11, &["a"]);
+    fixture.hub.skip_to(100_000, &mut fixture.host);
+
+    fixture.run_until_idle();
+    fixture.miss_page_cache();
+    assert_eq!(fixture.pending_reads(), [(RowSource::Disk(DiskQueue::Replay), 11)]);
+}
