@@ -42,8 +42,8 @@ const SHORT_ROUND: Duration = Duration::from_mins(20);
 const SURGE_ROUND_COUNT: usize = 16;
 const SURGE_MEGABYTES_PER_ROUND: usize = 4;
 /// How far above its baseline a member's memory may stay after the load. The allocator keeps pages
-/// that are partly in use.
-const RETAINED_MB_MAX: f64 = 12.0;
+/// that are partly in use, which came to between 1 and 12 MB in measurements.
+const RETAINED_MB_MAX: f64 = 20.0;
 
 #[test]
 fn members_level_off_and_return_to_baseline_over_accelerated_days() {

@@ -47,13 +47,19 @@ static const volatile struct offset_file *offset_file;
     close(descriptor);
 }
 
-int clock_gettime(clockid_t clock, struct timespec *time) {
+// This library reads the clock here, and not through `clock_gettime`. That of `.ci/jitter` sleeps,
+// which would lead back to this library without end.
+static int read_clock(clockid_t clock, struct timespec *time) {
     NEXT(clock_gettime);
     int result = next(clock, time);
     if (result == 0 && offset_file && (clock == CLOCK_REALTIME || clock == CLOCK_MONOTONIC)) {
         time->tv_sec += offset_file->seconds[offset_file->current_slot];
     }
     return result;
+}
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    return read_clock(clock, time);
 }
 
 static int64_t to_nanoseconds(const struct timespec *time) {
@@ -67,7 +73,7 @@ static struct timespec to_timespec(int64_t nanoseconds) {
 
 static int64_t now(clockid_t clock) {
     struct timespec time;
-    clock_gettime(clock, &time);
+    read_clock(clock, &time);
     return to_nanoseconds(&time);
 }
 

@@ -39,10 +39,10 @@ impl MemberClock {
     }
 
     pub(super) fn env_vars(&self) -> Vec<(String, String)> {
-        // `.ci/jitter` preloads a library too.
+        // `.ci/jitter` preloads a library too, which must come first.
         let other_libraries = std::env::var("LD_PRELOAD").unwrap_or_default();
         vec![
-            ("LD_PRELOAD".to_owned(), format!("{} {other_libraries}", self.library_path.display())),
+            ("LD_PRELOAD".to_owned(), format!("{other_libraries} {}", self.library_path.display())),
             ("MAINSTAY_CLOCK_FILE".to_owned(), self.offset_path.display().to_string()),
         ]
     }
