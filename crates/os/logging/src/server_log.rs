@@ -112,6 +112,9 @@ impl LineOutput for LogOutput {
     }
 
     fn write_lines(&mut self, lines: &[QueuedLine]) -> io::Result<()> {
-        lines.iter().try_for_each(|line| self.sink.write(&line.text, line.level, line.unix_micros))
+        for line in lines {
+            self.sink.write(&line.text, line.level, line.unix_micros)?;
+        }
+        Ok(())
     }
 }

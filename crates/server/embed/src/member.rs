@@ -121,9 +121,7 @@ impl MemberControl {
         auto_tls::ensure_certificates(&mut self.config)
             .map_err(|error| StartError::Tls(error.into()))?;
         let config = &self.config;
-        let login_setup = tokens::set_up_login(config, budget.client_limits())
-            .map_err(|error| StartError::AuthToken(error.into()))?;
-        login_setup.login.start_threads().map_err(std::io::Error::other)?;
+        let login_setup = tokens::set_up_login(config, budget.client_limits())?;
         options.simple_token_ttl = login_setup.simple_token_ttl;
 
         let clock = Arc::new(OsClock::new());

@@ -8,6 +8,8 @@ use mainstay_config::Config;
 use mainstay_credentials::{JwtOptions, JwtProvider, TokenKind, TokenOptionError};
 use mainstay_limits::ClientLimits;
 
+use crate::error::StartError;
+
 /// The member's authentication settings.
 pub(crate) struct LoginSetup {
     /// Checks passwords and tokens.
@@ -16,20 +18,23 @@ pub(crate) struct LoginSetup {
     pub(crate) simple_token_ttl: Option<Duration>,
 }
 
-/// Reads `--auth-token` and its key files, before the member boots.
+/// Reads `--auth-token` and its key files, and starts the password threads, before the member boots.
 ///
 /// # Errors
 /// Returns upstream's error if the flag or a key file is invalid, and logs the details.
 pub(crate) fn set_up_login(
     config: &Config,
     limits: &Arc<ClientLimits>,
-) -> Result<LoginSetup, TokenOptionError> {
-    build_login_setup(config, limits).inspect_err(|error| {
+) -> Result<LoginSetup, StartError> {
+    let login_setup = build_login_setup(config, limits).map_err(|error| {
         if let Some(detail) = error.detail() {
             tracing::error!(error = detail, "problem loading JWT options");
         }
         tracing::warn!(%error, "failed to create token provider");
-    })
+        StartError::AuthToken(error.into())
+    })?;
+    login_setup.login.start_threads().map_err(std::io::Error::other)?;
+    Ok(login_setup)
 }
 
 fn build_login_setup(

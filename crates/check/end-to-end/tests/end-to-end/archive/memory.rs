@@ -29,7 +29,7 @@ fn force_new_base(fixture: &ArchiveFixture, spec: &LaunchSpec, member: Standalon
     member.stop();
 
     let log_objects = list_log_objects(fixture);
-    fs::remove_file(&log_objects[log_objects.len() - 2]).unwrap();
+    fs::remove_file(&log_objects[log_objects.len() - 2]).expect("the object is removed");
     let process = EtcdProcess::spawn(spec.command());
     process.wait_for_log("uploaded a base of the archive");
 }
