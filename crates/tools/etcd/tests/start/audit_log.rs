@@ -2,13 +2,13 @@
 
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use mainstay_testing::http::TestHttpClient;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 
-use super::process::{Process, TIMEOUT, TestDir, find_log_line, member_command};
+use super::process::{Process, TIMEOUT, TestDir, find_log_line, member_flags};
 
 const PUT_COUNT: usize = 20;
 const LOSS_MESSAGE: &str = "gave up on log lines";
@@ -23,7 +23,11 @@ fn start_member_with_hung_audit_log(directory: &TestDir) -> (Process, File) {
     while filler.write(b"\n").is_ok() {}
     let reader = File::open(&path).expect("the pipe opens");
 
-    let mut command = member_command(directory);
+    // A member keeps ignoring the signals that its parent ignores, such as `HUP` under `nohup`.
+    let mut command = Command::new("env");
+    command.env_clear().envs(mainstay_testing::jitter_env_vars()).stdin(Stdio::null());
+    command.arg("--default-signal=HUP,INT,QUIT");
+    command.arg(env!("CARGO_BIN_EXE_etcd")).args(member_flags(directory));
     command.arg(format!("--audit-log-path={path}"));
     let member = Process::start(command);
     member.wait_until_ready();
