@@ -102,9 +102,9 @@ async fn count_live_keys(endpoint: &str) -> anyhow::Result<i64> {
     Ok(response.into_inner().count)
 }
 
-async fn read_db_size(endpoint: &str) -> anyhow::Result<i64> {
+async fn read_status(endpoint: &str) -> anyhow::Result<pb::StatusResponse> {
     let response = connect(endpoint).await?.maintenance().status(pb::StatusRequest {}).await?;
-    Ok(response.into_inner().db_size)
+    Ok(response.into_inner())
 }
 
 /// Kills a member repeatedly while its database shrinks, and then starts `final_kind` on the file.
@@ -122,9 +122,11 @@ fn check_interrupted_defrag(final_kind: EtcdKind) {
     // that counts is less than the file's length.
     let start_near_quota = || -> StandaloneMember {
         let member = mainstay_spec.run();
-        let db_bytes = runtime.block_on(read_db_size(&member.endpoint())).expect("a status");
+        let status = runtime.block_on(read_status(&member.endpoint())).expect("a status");
         member.stop();
-        let quota_bytes = db_bytes + db_bytes / 8;
+        // A database that has already shrunk needs room for the load.
+        let quota_bytes_min = status.db_size_in_use + TOLERATED_FREE_BYTES as i64;
+        let quota_bytes = (status.db_size + status.db_size / 8).max(quota_bytes_min);
         mainstay_spec.clone().flag(&format!("--quota-backend-bytes={quota_bytes}")).run()
     };
 
