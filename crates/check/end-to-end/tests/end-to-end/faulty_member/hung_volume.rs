@@ -112,7 +112,7 @@ fn cold_replays_delay_neither_live_watcher_nor_probes() {
     let revision = response.into_inner().header.expect("a header").revision;
     testbed.wait_for_database_commit();
     volume.evict_cached_pages().expect("the cache is dropped");
-    volume.set_latency(Duration::from_millis(300));
+    volume.set_latency(Duration::from_secs(1));
     let operations_at_start = volume.operation_count();
     let mut replays = Vec::new();
     for _ in 0..=WATCH_REPLAY_DISK_READS_MAX {
@@ -136,6 +136,7 @@ fn cold_replays_delay_neither_live_watcher_nor_probes() {
     testbed.run(next_event(&mut replays[0]));
     let earlier_operations = operations_at_event - operations_at_start;
     let later_operations = volume.operation_count() - operations_at_event;
+    eprintln!("{earlier_operations} operations before the live event, {later_operations} after it");
     assert!(
         later_operations > earlier_operations,
         "the live event came after {earlier_operations} operations, and {later_operations} followed"
