@@ -224,7 +224,7 @@ sections:
         needs: [cargo-nextest]
         work: {bugs: 'caught all (\d+) planted bugs'}
       - name: raft-model
-        claim: Mainstay's additions to Raft are safe in [small scenarios](raft-model.md)
+        claim: Mainstay's additions to Raft are safe in [small scenarios](../../crates/check/raft-model/raft-model.md)
         command: .ci/test basic -E 'package(mainstay-raft-model)' --run-ignored all --no-capture
         needs: [cargo-nextest]
         work: &states {states: 'checked (\d+) states'}

@@ -4,7 +4,7 @@
 //! appliers and network, and must not reimplement any rule of Raft. It consists only of tests.
 //!
 //! Start with the scenarios in `tests`. `cluster` defines the possible steps, and `properties` what
-//! must hold after each. `docs/development/raft-model.md` states the bounds and the results.
+//! must hold after each. `raft-model.md` states the bounds and the results.
 
 #![cfg(test)]
 

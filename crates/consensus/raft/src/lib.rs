@@ -9,7 +9,7 @@
 //!
 //! Start reading at `raft.rs` and `role_state.rs` (the state), `inbound.rs` (message dispatch) and
 //! `output.rs` (the contract with the caller). The protocol is specified in
-//! `docs/formats/raft.md`, which comments cite as `raft.md 5.4`:
+//! `crates/consensus/raft/raft.md`, which comments cite as `raft.md 5.4`:
 //!
 //! | Sections | Subject | Modules |
 //! | --- | --- | --- |

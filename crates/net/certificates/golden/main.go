@@ -1,4 +1,4 @@
-// Prints the vectors of docs/formats/certificate-chains.md. With Go 1.26: go run main.go > names.txt
+// Prints the vectors of crates/net/certificates/certificate-chains.md. With Go 1.26: go run main.go > names.txt
 package main
 
 import (

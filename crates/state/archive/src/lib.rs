@@ -19,7 +19,7 @@
 //! Start reading at [`Archiver`], which writes the log objects. [`ArchiveKeeper`] uploads base
 //! snapshots, merges log objects and enforces the retention period, as [`prune`] does for a tool.
 //! [`ArchiveReplay`] applies archived entries to a snapshot. See `docs/design/backup-and-restore.md`
-//! for the rationale and `docs/formats/archive.md` for the format.
+//! for the rationale and `crates/state/archive/archive.md` for the format.
 
 mod archive;
 mod archiver;

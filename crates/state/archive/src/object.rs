@@ -1,4 +1,4 @@
-//! The contents of a log object (docs/formats/archive.md).
+//! The contents of a log object (crates/state/archive/archive.md).
 
 use aws_lc_rs::digest::{SHA256, digest};
 use mainstay_apply::entry::{decode, without_credentials};

@@ -19,7 +19,7 @@ fn compress(bytes: &[u8]) -> Vec<u8> {
 
 fn seed_inputs() -> Vec<Vec<u8>> {
     // Fields: format version, name, start position (index 0), end position (index 1), and one entry
-    // at term 1, index 1 (docs/formats/archive.md).
+    // at term 1, index 1 (crates/state/archive/archive.md).
     let object = b"\x08\x01\x12\x01n\x42\x00\x4a\x02\x08\x01\x62\x04\x10\x01\x18\x01";
     assert!(
         decode_log_object(&NoEncryption, OBJECT_NAME, &compress(object), OBJECT_BYTES_MAX).is_ok()

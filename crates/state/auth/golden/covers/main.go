@@ -1,4 +1,4 @@
-// Prints the vectors of docs/formats/permission-ranges.md. Run it in a module that requires
+// Prints the vectors of crates/state/auth/permission-ranges.md. Run it in a module that requires
 // go.etcd.io/etcd/pkg/v3 v3.7.1: go run main.go > ../covers.txt
 package main
 

@@ -1,4 +1,4 @@
-// Prints the vectors of docs/formats/go-sort.md. With Go 1.26: go run main.go > ../sorts.txt
+// Prints the vectors of crates/state/auth/go-sort.md. With Go 1.26: go run main.go > ../sorts.txt
 package main
 
 import (

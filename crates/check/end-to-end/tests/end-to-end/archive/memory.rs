@@ -7,7 +7,7 @@ use crate::memory::support::peak_anonymous_mib;
 
 /// The most that a member which holds no data in memory may use, with or without an archive.
 const PEAK_MIB_MAX: u64 = 50;
-/// The key of the `entries` field of a log object (docs/formats/archive.md).
+/// The key of the `entries` field of a log object (crates/state/archive/archive.md).
 const ENTRIES_KEY: u8 = 0x62;
 
 fn list_log_objects(fixture: &ArchiveFixture) -> Vec<PathBuf> {
