@@ -378,9 +378,9 @@ pub const BCRYPT_PADDED_COST_MAX: u32 = 14;
 /// used entries are evicted.
 pub const LOGINS_CACHED_MAX: usize = 10_000;
 /// How long a successful login is cached (Mainstay).
-pub const LOGIN_CACHE_TTL: Duration = Duration::from_secs(3_600);
+pub const LOGIN_CACHE_TTL: Duration = Duration::from_hours(1);
 /// How long an unused entry stays in the login cache (Mainstay).
-pub const LOGIN_IDLE_MAX: Duration = Duration::from_secs(600);
+pub const LOGIN_IDLE_MAX: Duration = Duration::from_mins(10);
 
 /// Maximum number of verified JWTs to cache. At the limit, the cache is cleared (Mainstay).
 pub const JWTS_CACHED_MAX: usize = 4_096;

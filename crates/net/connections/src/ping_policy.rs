@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::raft_handler::InFlightCount;
 
 /// Minimum time between pings from a client with no open calls (grpc-go's `defaultPingTimeout`).
-const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_secs(2 * 60 * 60);
+const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_hours(2);
 /// Number of tolerated violations (grpc-go's `maxPingStrikes`).
 const PING_STRIKES_MAX: u8 = 2;
 

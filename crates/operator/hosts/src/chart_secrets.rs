@@ -17,7 +17,7 @@ use rcgen::{
 };
 use tracing::{error, info};
 
-const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
+const CERTIFICATE_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 
 /// Arguments of `create-secret`.
 #[derive(Clone, Debug, clap::Args)]

@@ -51,12 +51,12 @@ const ACTIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between observations of the cluster while there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a failed member is retried, and an unchanged wait message is logged again.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// How long a member waits to be removed after a scale-down. It must be shorter than the Helm
 /// chart's termination grace period.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout of an ordinary step of a restore or recovery.
-const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
+const STAGE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Runs until a stop signal arrives or the member exits, and returns the member's exit code.
 pub(crate) fn run(flags: &SuperviseArgs) -> ExitCode {

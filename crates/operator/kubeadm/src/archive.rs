@@ -29,9 +29,9 @@ use crate::kubeadm::ArchiveFlags;
 use crate::{backups, keys, kubeadm, manifest};
 
 /// Interval between verifications if `verifyEvery` is not set.
-const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(24);
 /// Maximum delay between a failed verification and the next attempt.
-const VERIFY_RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+const VERIFY_RETRY_DELAY_MAX: Duration = Duration::from_mins(10);
 /// Timeout of a request for the member's metrics.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The start of a line of the key file that has a key from `pki/sa.key`.

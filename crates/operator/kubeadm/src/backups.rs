@@ -27,7 +27,7 @@ const FREE_SPACE_FACTOR: u64 = 4;
 /// Directory of the backup that is being written.
 const STAGING_DIR: &str = ".new";
 /// A tool that hangs must not prevent all later backups.
-const TOOL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const TOOL_TIMEOUT: Duration = Duration::from_hours(6);
 
 /// Creates a backup if one is due on this host, and then removes the oldest backups.
 ///

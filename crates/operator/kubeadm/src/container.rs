@@ -18,7 +18,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, te
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long a container's exit counts toward the kubelet's restart backoff: the maximum delay of
 /// five minutes, plus the ten minutes that the next container must run to reset the backoff.
-const BACKOFF_WINDOW: Duration = Duration::from_secs(15 * 60);
+const BACKOFF_WINDOW: Duration = Duration::from_mins(15);
 /// The default address of the kubelet's `/healthz` endpoint.
 const KUBELET_URL: &str = "http://127.0.0.1:10248";
 /// Timeout of the kubelet's health check.

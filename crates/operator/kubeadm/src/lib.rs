@@ -54,7 +54,7 @@ pub use runbooks::KubeadmCommand;
 /// Interval at which the age of the last backup and the health of the archive are checked.
 const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between a failed backup and the next attempt.
-const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
+const BACKUP_RETRY_DELAY: Duration = Duration::from_mins(1);
 /// Factor by which `--interval` is multiplied while no rollout is in progress.
 const IDLE_INTERVAL_FACTOR: u32 = 4;
 /// Maximum length, in characters, of an error message in a host's report.

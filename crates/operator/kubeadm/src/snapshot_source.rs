@@ -11,9 +11,9 @@ use mainstay_restore::{MemberFacts, SnapshotSource};
 use serde_json::Value;
 
 /// The longest time for a small request, whatever `ETCDCTL_COMMAND_TIMEOUT` allows.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(10);
 /// The longest time for reading a whole database, so that scheduled runs cannot pile up.
-pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_hours(2);
 
 /// A member that `etcdctl` can reach.
 pub(crate) struct EtcdctlSource<'a> {

@@ -13,7 +13,7 @@ use crate::etcd::EtcdClientPool;
 use crate::process::block_on;
 
 /// How long a restore waits for something that it reads from the current data.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Where the current data can be read.
 #[derive(Clone, Debug)]

@@ -17,7 +17,7 @@ pub const HEALTH_PATH: &str = "/health?exclude=NOSPACE";
 /// Timeout of a request, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a defragmentation or physical compaction, either of which can take minutes.
-const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_mins(10);
 /// Delay before retrying a compaction at a revision that does not exist yet.
 const FUTURE_REVISION_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of keys per range request. Each value can be as large as 1.5 MiB.

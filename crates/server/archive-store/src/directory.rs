@@ -15,7 +15,7 @@ use rustix::fs::{statfs, statvfs};
 /// Name prefix of temporary files that are still being written.
 const UNFINISHED_PREFIX: &str = ".unfinished-";
 /// Age after which an unfinished file is assumed to be left over from a crash.
-const UNFINISHED_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+const UNFINISHED_AGE_MAX: Duration = Duration::from_hours(24);
 /// Free space that the archive leaves on the member's disk, capped at a tenth of the disk's size.
 const FREE_BYTES_MIN: u64 = 512 << 20;
 /// Number of bytes written between two checks of the free space.

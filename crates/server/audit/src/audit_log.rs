@@ -51,7 +51,7 @@ const FILE_MODE: u32 = 0o600;
 /// How often to check whether the file has been renamed or removed.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two log messages about a failed write.
-const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const ERROR_LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 impl AuditLog {
     /// Opens the file and starts the writer thread.

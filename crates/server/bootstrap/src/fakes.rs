@@ -13,7 +13,7 @@ use crate::Timeouts;
 use crate::resolver::{ResolveError, Resolver, SrvRecord};
 
 /// A timeout that expires only if the test hangs.
-pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(240);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// Loads a configuration from `args`. Panics if it is invalid.
 pub(crate) fn load_config(args: &[&str]) -> Config {

@@ -66,7 +66,7 @@ impl TokenOptionError {
 }
 
 /// etcd's default for `ttl`.
-const DEFAULT_TTL: Duration = Duration::from_secs(300);
+const DEFAULT_TTL: Duration = Duration::from_mins(5);
 
 impl TokenKind {
     /// Parses the value of `--auth-token` as etcd 3.7 does, and also returns the names of unknown

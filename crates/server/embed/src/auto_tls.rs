@@ -16,7 +16,7 @@ use rcgen::{
 use tracing::{info, warn};
 
 /// Length of a year in `--self-signed-cert-validity`.
-pub const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+pub const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// Generates any missing auto TLS certificates, and stores their paths in `config`.
 ///

@@ -12,7 +12,7 @@ use crate::error::{ShutdownError, StartError};
 use crate::lifecycle::{Lifecycle, ShutdownRequest};
 
 /// How long the host waits for a member's threads to exit.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The members of this process that were told to stop, and may still use their data directories.
 ///

@@ -19,9 +19,9 @@ use mainstay_types::{MemberId, Term};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// Minimum time between two measurements of the key groups' sizes.
-const GROUP_SIZES_INTERVAL: Duration = Duration::from_secs(60);
+const GROUP_SIZES_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum time between two writes of the history file, except at shutdown.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_mins(1);
 /// Delays that add up to less than this within one period are not recorded.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 /// How long shutdown waits for the history file to be written.

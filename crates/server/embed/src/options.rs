@@ -18,7 +18,7 @@ use mainstay_tls::TlsExpiryTracker;
 
 /// How long a member with a damaged database or WAL tries to repair it from its peers, which may
 /// still be starting up themselves.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.as_str().to_owned()).collect()

@@ -21,7 +21,7 @@ use crate::stanzas::WrappingKey;
 /// Timeout for connecting to the plugin and completing one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the plugin is polled for a key rotation, as in kube-apiserver.
-const STATUS_INTERVAL: Duration = Duration::from_secs(60);
+const STATUS_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of decrypted data keys in the cache.
 const CACHED_KEYS_MAX: usize = 64;
 

@@ -50,7 +50,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 pub const ARCHIVE_SILENCE_MAX: Duration = Duration::from_secs(20);
 /// If this member cannot decrypt a timeline, it starts a new one only after the timeline has not
 /// grown for this long. The writer may simply have received a new encryption key first.
-const MISSING_KEY_DELAY: Duration = Duration::from_secs(120);
+const MISSING_KEY_DELAY: Duration = Duration::from_mins(2);
 /// Delay, on top of `--archive-interval`, after which the member with the lowest ID takes over.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 /// Additional takeover delay for each member with a lower ID.

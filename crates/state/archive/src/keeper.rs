@@ -33,15 +33,15 @@ use crate::source::{ArchiveSettings, ArchiveSource, DatabaseImage};
 use crate::timeline::TimelineSet;
 
 /// Interval between maintenance passes.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_mins(1);
 /// Interval at which a passive member lists a healthy timeline in full.
-const PASSIVE_LISTING_INTERVAL: Duration = Duration::from_secs(600);
+const PASSIVE_LISTING_INTERVAL: Duration = Duration::from_mins(10);
 /// Interval between maintenance passes while the timeline has no base snapshot or cannot be listed.
 const FIRST_BASE_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the next maintenance pass after the first failure to read the timeline back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum delay between uploads of base snapshots while none of them can be read back.
-const BASE_BACKOFF_MAX: Duration = Duration::from_secs(3600);
+const BASE_BACKOFF_MAX: Duration = Duration::from_hours(1);
 /// A new base snapshot is due when the newest one reaches this age.
 const BASE_INTERVAL_MS: u64 = 24 * 3_600_000;
 /// A new base snapshot is also due when the log written since the last one has reached this size,

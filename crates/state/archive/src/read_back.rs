@@ -20,7 +20,7 @@ use crate::store::ListedObject;
 const SCRUB_BYTES_PER_MINUTE: u64 = 256 << 10;
 /// Smaller objects are charged this size against the scrub rate, to limit the number of requests.
 const SCRUB_OBJECT_BYTES_MIN: u64 = 32 << 10;
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 /// The positions in the history at which a stretch of the log starts and ends.
 #[derive(Clone)]

@@ -20,7 +20,7 @@ use crate::replay::{
 use crate::timeline::{Timeline, choose_newest_timeline, last_written_at};
 
 /// Interval between scans of all timelines.
-const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// How long the followed timeline must keep growing after a newer one has stopped, for example
 /// after a recovery drill, before the newer one no longer counts as a conflict.
 const CONFLICT_MARGIN_MS: u64 = 120_000;

@@ -30,7 +30,7 @@ const TARGET_PAGE_BYTES: usize = 4 << 20;
 const PAGE_KEYS_MIN: usize = 20;
 const PAGE_KEYS_MAX: usize = 10_000;
 /// How long the result of scanning upstream etcd is reused.
-const SCAN_CACHE_TTL: Duration = Duration::from_secs(120);
+const SCAN_CACHE_TTL: Duration = Duration::from_mins(2);
 /// How long a read waits for a quorum before it falls back to the member's local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 

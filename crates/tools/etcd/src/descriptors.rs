@@ -14,7 +14,7 @@ const PAUSE_FACTOR: u32 = 1_000;
 /// Caps the pause, in case a count was slow only because the thread was descheduled.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// Time between two warnings, as in upstream etcd.
-const WARN_INTERVAL: Duration = Duration::from_secs(600);
+const WARN_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Starts a thread that warns while at least 80% of the file descriptors are in use.
 ///

@@ -28,7 +28,7 @@ use crate::{descriptors, print_output, startup_log};
 use targets::Target;
 
 /// Delay before redialing an unreachable member if `--retry-delay` is 0.
-const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(300);
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_mins(5);
 /// The port used for endpoints that do not specify one.
 const DEFAULT_PORT: &str = "2379";
 

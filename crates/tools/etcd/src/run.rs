@@ -21,7 +21,7 @@ use crate::{descriptors, memory};
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(13);
 /// How long systemd must wait for the next progress of a restore. It covers an outage of the store,
 /// and the steps that report none, such as loading the database.
-const RESTORE_STEP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const RESTORE_STEP_TIMEOUT: Duration = Duration::from_mins(15);
 /// How long the process then waits for its logs, and again for the report of any lost lines.
 const LAST_LOG_LINE_TIMEOUT: Duration = Duration::from_millis(800);
 

@@ -54,7 +54,7 @@ const WORKLOADS: [Workload; 4] = [
 ];
 
 /// How long `check perf` generates load.
-const PERF_DURATION: Duration = Duration::from_secs(60);
+const PERF_DURATION: Duration = Duration::from_mins(1);
 /// The timeout for each cleanup request.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 

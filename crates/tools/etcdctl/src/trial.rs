@@ -44,7 +44,7 @@ use resources::{MemoryLimit, run_at_low_priority};
 /// How often the cluster's revision and the metrics are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the trial member may take to reach the cluster's revision before the final comparison.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum number of snapshots that a trial requests within an hour.
 const SNAPSHOTS_PER_HOUR_MAX: u32 = 4;
 /// Maximum number of consecutive attempts at a comparison that compactions keep interrupting.

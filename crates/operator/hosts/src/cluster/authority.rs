@@ -27,7 +27,7 @@ use super::output::OutputDir;
 pub(super) const CERT_FILE: &str = "ca.crt";
 const CHAIN_FILE: &str = "ca-chain.crt";
 const KEY_FILE: &str = "ca.key";
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 const CA_LIFETIME_DAYS: u16 = 3650;
 
 /// The cluster's trusted CAs, and the key of one of them if it is available.

@@ -23,7 +23,7 @@ use super::protocol::{AgentRequest, AgentResponse, GREETING, HostChange, KEEPALI
 use super::spec::VERSION;
 
 /// The longest wait for a login, including any question of `ssh`. It is sshd's default limit too.
-pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_mins(2);
 /// A healthy agent needs up to 15 seconds to find that its member hangs.
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 /// What the startup script prints if the host lacks the agent's binary.

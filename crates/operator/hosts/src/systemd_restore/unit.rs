@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use mainstay_restore::MemberInvocation;
 use mainstay_restore::process::run_command;
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+const QUERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Properties that make a path or an address mean something else inside the unit.
 const ISOLATING_PROPERTIES: [&str; 5] =
     ["RootDirectory", "RootImage", "BindPaths", "MountImages", "NetworkNamespacePath"];

@@ -24,7 +24,7 @@ pub(super) const DEFAULT_ENDPOINT: &str = "https://localhost:2379";
 /// The control plane pods other than etcd, in startup order.
 pub(super) const KUBERNETES_PODS: [&str; 3] =
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
-const CRICTL_TIMEOUT: Duration = Duration::from_secs(60);
+const CRICTL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// For the CA, certificate and key: etcdctl's environment variable and the corresponding etcd flag.
 const TLS_FILES: [(&str, &str); 3] = [

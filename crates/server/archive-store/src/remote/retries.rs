@@ -11,7 +11,7 @@ use object_store::{BackoffConfig, RetryConfig};
 use crate::Patience;
 
 /// How long a patient request is retried.
-const OUTAGE_MAX: Duration = Duration::from_secs(5 * 60);
+const OUTAGE_MAX: Duration = Duration::from_mins(5);
 /// How often any other request is attempted, unless that takes [`BRIEF_TIME_MAX`].
 const BRIEF_ATTEMPTS_MAX: u32 = 3;
 const BRIEF_TIME_MAX: Duration = Duration::from_secs(5);

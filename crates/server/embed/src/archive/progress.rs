@@ -11,7 +11,7 @@ use crate::lifecycle::{PhaseObserver, StartupPhase};
 /// Minimum time between two reports of the download.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// A store that does not respond causes an archiving error within this time.
-const ERROR_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const ERROR_INTERVAL_MAX: Duration = Duration::from_mins(1);
 
 pub(super) struct RestoreProgress {
     on_phase: PhaseObserver,

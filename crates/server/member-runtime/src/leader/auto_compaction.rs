@@ -6,11 +6,11 @@ use std::time::Duration;
 use crate::options::CompactionRetention;
 
 /// Maximum interval between periodic compactions (etcd, `getCompactInterval`).
-const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+const PERIODIC_INTERVAL_MAX: Duration = Duration::from_hours(1);
 /// Number of revision samples per compaction interval (etcd, `retryDivisor`).
 const SAMPLES_PER_INTERVAL: u32 = 10;
 /// Time between two compactions in revision mode (etcd, `revInterval`).
-const REVISION_INTERVAL: Duration = Duration::from_secs(300);
+const REVISION_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Schedules automatic compactions. All times come from the member's monotonic clock.
 pub(crate) struct AutoCompactor {

@@ -16,7 +16,7 @@ use crate::shared::Shared;
 /// Number of bytes read between pauses.
 const CHUNK_BYTES: u64 = 1 << 20;
 /// Delay between startup and the first pass.
-const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
+const FIRST_PASS_DELAY: Duration = Duration::from_mins(1);
 
 /// Periodically verifies the checksums of all database pages.
 pub(crate) struct Scrubber {

@@ -23,7 +23,7 @@ use crate::shared::TransportState;
 /// How long a transfer may stall (etcd has no limit).
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a peer may take to make the complete file durable (etcd has no limit).
-const PEER_SYNC_TIMEOUT: Duration = Duration::from_secs(120);
+const PEER_SYNC_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeout for reading the response body (`snapResponseReadTimeout` in etcd).
 const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between progress log messages.

@@ -15,7 +15,7 @@ use crate::names;
 use crate::object_decoder::EntryData;
 
 /// Interval between scans of all timelines.
-const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of log objects that a passive member skips without a listing.
 const FOLLOWED_OBJECTS_MAX: u64 = 1 << 16;
 

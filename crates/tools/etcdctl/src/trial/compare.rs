@@ -34,7 +34,7 @@ const HASH_BYTES_MAX: u64 = 64 << 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a call to an unresponsive cluster is retried before the comparison is abandoned.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Reads from the source cluster and from its copy in order to compare them.
 #[derive(Clone, Copy)]

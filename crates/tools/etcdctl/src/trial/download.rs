@@ -33,7 +33,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If this process is suspended for this long during the download, a kernel timer kills it.
 const SUSPENSION_MAX: Duration = Duration::from_secs(10);
 /// The deadline of a download is this time plus one second per megabyte.
-const DEADLINE_BASE: Duration = Duration::from_secs(60);
+const DEADLINE_BASE: Duration = Duration::from_mins(1);
 /// Database growth during the download that is tolerated even if the database is small.
 const GROWTH_BYTES_MIN: u64 = 64 << 20;
 /// etcd's default quota, assumed if the member does not report its own.

@@ -20,7 +20,7 @@ use crate::runbooks::host::{EtcdctlTarget, RunbookHost};
 use crate::runbooks::restore_plan::read_if_exists;
 
 /// The longest time for reading an archive's newest base and the log after it.
-const STORE_TIMEOUT: Duration = Duration::from_secs(3600);
+const STORE_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Fails if somebody else is in charge of the member's manifest.
 pub(super) fn check_host(host: &RunbookHost) -> Result<()> {

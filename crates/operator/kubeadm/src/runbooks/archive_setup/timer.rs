@@ -15,7 +15,7 @@ use crate::runbooks::restore::replace_file;
 pub(super) const TIMER_NAME: &str = "kubeadm-archive-verify.timer";
 const SERVICE_NAME: &str = "kubeadm-archive-verify.service";
 const UNITS_DIR: &str = "/etc/systemd/system";
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(120);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_mins(2);
 
 const TIMER: &str = "\
 # Written by mainstay-operator kubeadm-archive.

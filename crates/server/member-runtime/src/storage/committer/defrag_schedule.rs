@@ -11,7 +11,7 @@ const FREE_BYTES_MIN: u64 = 16 << 20;
 pub(super) const LASTING_FREE_PERCENT: u64 = 20;
 /// How long free space must persist before a non-urgent pass. This exceeds the compaction interval
 /// (5 minutes for kube-apiserver), so that the file keeps the space that is regularly reused.
-const LASTING_FREE_TIME: Duration = Duration::from_secs(600);
+const LASTING_FREE_TIME: Duration = Duration::from_mins(10);
 /// Percentage of free space above which an urgent pass begins.
 const URGENT_FREE_PERCENT: u64 = 10;
 /// Minimum free space in the file that justifies an urgent pass.
@@ -22,7 +22,7 @@ pub(super) const STEADY_TIME: Duration = Duration::from_secs(2);
 /// Initial delay after a pass that freed little space; it doubles with each such pass. It starts
 /// short because the cause may be transient, and writes may be waiting for the space.
 const COOLDOWN_MIN: Duration = Duration::from_secs(2);
-const COOLDOWN_MAX: Duration = Duration::from_secs(600);
+const COOLDOWN_MAX: Duration = Duration::from_mins(10);
 
 /// Sizes of the database file, in bytes.
 #[derive(Clone, Copy)]
