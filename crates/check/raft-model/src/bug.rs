@@ -36,8 +36,6 @@ pub(crate) enum Bug {
     TermUnchecked,
     /// A leader checks a proposal's term when it arrives, but not when it leaves the queue.
     TermCheckedOnArrival,
-    /// A bound proposal lacks the field that makes Mainstay 0.2.0 reject it.
-    PreviousReleaseAccepts,
     /// A bound proposal is sent to a follower, which makes upstream etcd panic.
     ProposalToFollower,
     /// A write is proposed again as soon as there is a new leader.
@@ -61,18 +59,13 @@ impl Bug {
         let is_current = status.role == Role::Leader && status.term == proposal.term;
         if self == Bug::TermUnchecked || (self == Bug::TermCheckedOnArrival && is_current) {
             proposal.term = Term(0);
-            proposal.commit = Index(0);
         }
     }
 
     /// Alters a bound proposal that one of three members sends.
     pub(crate) fn alter_sent_proposal(self, proposal: &mut Message) {
-        match self {
-            Bug::PreviousReleaseAccepts => proposal.commit = Index(0),
-            Bug::ProposalToFollower => {
-                proposal.to = MemberId(1 + 2 + 3 - proposal.from.0 - proposal.to.0);
-            }
-            _ => {}
+        if self == Bug::ProposalToFollower {
+            proposal.to = MemberId(1 + 2 + 3 - proposal.from.0 - proposal.to.0);
         }
     }
 

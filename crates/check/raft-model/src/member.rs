@@ -60,7 +60,6 @@ pub(crate) struct Member {
     pub(crate) write_indexes: BTreeSet<Index>,
     /// The term in which the client sent its write to this member, while it awaits the response.
     request_term: Option<Term>,
-    is_previous_release: bool,
     compacts_log: bool,
     disk: Disk,
     pending_writes: VecDeque<PendingWrite>,
@@ -88,13 +87,6 @@ fn decode_change(entry: &Entry) -> Option<ConfChange> {
     is_change.then(|| ConfChange::decode(&entry.data).expect("Raft has encoded the change"))
 }
 
-/// Clears the field by which a leader announces that it checks the terms of proposals.
-fn remove_announcement(message: &mut Message) {
-    if matches!(message.kind, MessageKind::Heartbeat | MessageKind::Vote) {
-        message.reject = false;
-    }
-}
-
 impl Member {
     pub(crate) fn new(id: MemberId, scenario: &Scenario) -> Member {
         let config = node_config(id, scenario.compacts_logs);
@@ -116,7 +108,6 @@ impl Member {
             is_down: false,
             write_indexes: BTreeSet::new(),
             request_term: None,
-            is_previous_release: false,
             compacts_log: scenario.compacts_logs,
             disk: Disk::default(),
             pending_writes: VecDeque::new(),
@@ -159,7 +150,7 @@ impl Member {
                 self.is_leader()
             }
             Event::Read | Event::Request => self.node.status().leader.is_some(),
-            Event::CommitDb | Event::Restart | Event::Downgrade | Event::LoseLog => true,
+            Event::CommitDb | Event::Restart | Event::LoseLog => true,
         }
     }
 
@@ -180,17 +171,13 @@ impl Member {
             Event::Read => self.start_read(output),
             Event::CommitDb => self.commit_db(),
             Event::Restart | Event::Repair => self.restart(),
-            Event::Downgrade => {
-                self.is_previous_release = true;
-                self.restart();
-            }
             Event::LoseLog => self.lose_log(),
         }
     }
 
     fn propose(&mut self, data: Bytes) {
         self.node.feed(RaftInput::Propose { id: 0, data, patience_ticks: None });
-        if self.is_previous_release || self.bug.is_some_and(Bug::replaces_retry_rule) {
+        if self.bug.is_some_and(Bug::replaces_retry_rule) {
             // The node then forgets the proposal, instead of proposing it again.
             self.node.drop_abandoned_proposals(|_| true);
         }
@@ -233,7 +220,7 @@ impl Member {
             output.milestones.push(Milestone::OutdatedResponse);
         }
 
-        let Some(altered_message) = self.alter_received_message(message, output) else { return };
+        let altered_message = self.alter_received_message(message, output);
         self.node.feed(RaftInput::Peer(altered_message));
         self.finish_step(output);
         for reaction in &output.messages {
@@ -241,14 +228,11 @@ impl Member {
         }
     }
 
-    /// Returns `message` as the previous release or a planted bug reads it, unless it is rejected.
-    fn alter_received_message(&self, message: &Message, output: &mut Output) -> Option<Message> {
+    /// Returns `message` as a planted bug reads it.
+    fn alter_received_message(&self, message: &Message, output: &mut Output) -> Message {
         let mut message = message.clone();
-        if self.is_previous_release {
-            remove_announcement(&mut message);
-        }
         if !message.is_bound_proposal() {
-            return Some(message);
+            return message;
         }
 
         if !self.is_leader() || self.node.status().term != message.term {
@@ -257,20 +241,12 @@ impl Member {
         if let Some(bug) = self.bug {
             bug.alter_received_proposal(&self.node, &mut message);
         }
-        if self.is_previous_release {
-            output.milestones.push(Milestone::ProposalForPreviousRelease);
-            let is_in_range = message.commit.0 <= u64::MAX >> 1;
-            return is_in_range.then_some(Message { term: Term(0), ..message });
-        }
-        Some(message)
+        message
     }
 
-    /// Makes `messages` look as the previous release or a planted bug sends them.
+    /// Makes `messages` look as a planted bug sends them.
     pub(crate) fn alter_sent_messages(&self, messages: &mut [Message]) {
         for message in messages {
-            if self.is_previous_release {
-                remove_announcement(message);
-            }
             if let Some(bug) = self.bug.filter(|_| message.is_bound_proposal()) {
                 bug.alter_sent_proposal(message);
             }

@@ -51,8 +51,6 @@ pub(crate) enum Milestone {
     WriteProposedAgain,
     /// A bound proposal reaches a member that no longer leads in its term.
     OutdatedProposal,
-    /// A bound proposal reaches Mainstay 0.2.0.
-    ProposalForPreviousRelease,
     /// A member installs a snapshot while its client is waiting.
     SnapshotDuringWrite,
 }

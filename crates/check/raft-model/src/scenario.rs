@@ -26,8 +26,6 @@ pub(crate) enum Event {
     CommitDb,
     /// The member loses its unsynced writes, and restarts from its log and database.
     Restart,
-    /// The member restarts as Mainstay 0.2.0, which ignores the terms of proposals.
-    Downgrade,
     /// The member stops, and loses its term, its vote and all entries that its database lacks.
     LoseLog,
     /// A member that has lost its log asks the others for their terms, and starts.

@@ -55,6 +55,7 @@ impl Raft {
             return Err(StepError::Malformed(kind, "the sender's id is this member's own"));
         }
 
+        // Mainstay 0.3.0 sends `u64::MAX` in this unused field of a bound proposal.
         let commit = if message.is_bound_proposal() { Index(0) } else { message.commit };
         let indexes = [message.index, commit, message.reject_hint];
         let snapshot_index = message.snapshot.as_ref().map(|snapshot| snapshot.index);

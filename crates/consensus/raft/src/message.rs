@@ -196,8 +196,3 @@ impl Origin {
 
 /// The context of votes in an election that the leader requested (raft.go, `campaignTransfer`).
 pub(crate) const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
-
-/// The `commit` field of a bound proposal. Mainstay 0.2.0 ignores a proposal's term, but rejects
-/// this index as out of range. That matters if the leader is downgraded while the proposal is on
-/// its way: it would pass the proposal on to the next leader.
-pub(crate) const BOUND_PROPOSAL_COMMIT: Index = Index(u64::MAX);

@@ -6,7 +6,6 @@ use mainstay_types::{MemberId, Term};
 
 use crate::leader::Batch;
 use crate::log::EntryId;
-use crate::message::BOUND_PROPOSAL_COMMIT;
 use crate::raft::Raft;
 use crate::read_queue::{Read, decode_read_context, encode_read_context};
 use crate::{
@@ -131,7 +130,7 @@ impl Raft {
         // A bound proposal goes only to the leader of its term. An upstream follower would panic.
         if let Some(term) = self.forwarding_term {
             let message = self.origin().address(MessageKind::Prop, self.forwarding_target);
-            self.outbox.send(Message { term, commit: BOUND_PROPOSAL_COMMIT, entries, ..message });
+            self.outbox.send(Message { term, entries, ..message });
             return;
         }
 

@@ -6,8 +6,6 @@ use std::process::Command;
 
 /// Updated after each release, as docs/development/releasing.md describes.
 pub(crate) const PREVIOUS_RELEASE: Release = Release { version: "0.3.0", commit: "44e65092" };
-/// The last release that ignores the terms of proposals. It has no tag.
-pub(crate) const RELEASE_0_2_0: Release = Release { version: "0.2.0", commit: "b4e2504b" };
 
 /// A release of Mainstay.
 pub(crate) struct Release {

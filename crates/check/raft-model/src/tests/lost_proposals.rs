@@ -5,7 +5,7 @@ use mainstay_raft::MessageKind;
 use super::{assert_found, assert_safe};
 use crate::bug::Bug;
 use crate::properties::{Milestone, Violation};
-use crate::scenario::Event::{Campaign, Downgrade, Heartbeat, Request, Restart, Transfer};
+use crate::scenario::Event::{Campaign, Heartbeat, Request, Restart, Transfer};
 use crate::scenario::Scenario;
 
 /// The old leader, the new leader or the third member gets a write during an election.
@@ -80,29 +80,6 @@ fn write_to_returning_leader_reveals_planted_bugs() {
 #[ignore = "soak: larger bounds"]
 fn soak_write_to_returning_leader_is_safe() {
     assert_safe(Scenario { slow_disks: &[1], ..WRITE_TO_RETURNING_LEADER });
-}
-
-/// The leader announces that it checks terms, but is then replaced by the previous release.
-const WRITE_DURING_DOWNGRADE: Scenario = Scenario {
-    scripts: &[&[(&[3], Request)], &[(&[1], Downgrade)], &[(&[1, 2], Campaign)]],
-    milestones: &[Milestone::WriteProposedAgain, Milestone::ProposalForPreviousRelease],
-    ..Scenario::with_voters(3)
-};
-
-#[test]
-fn write_during_downgrade_is_safe() {
-    assert_safe(WRITE_DURING_DOWNGRADE);
-}
-
-#[test]
-fn write_during_downgrade_reveals_planted_bugs() {
-    assert_found(WRITE_DURING_DOWNGRADE, Bug::PreviousReleaseAccepts, Violation::ExecutedTwice);
-}
-
-#[test]
-#[ignore = "soak: larger bounds"]
-fn soak_write_during_downgrade_is_safe() {
-    assert_safe(Scenario { network_faults: 1, ..WRITE_DURING_DOWNGRADE });
 }
 
 /// Member 3 gets no entries from the old leader, so the new leader's snapshot may hide its write.

@@ -150,7 +150,6 @@ impl PlantedBug {
             }
             (Bug::TermUnchecked, RaftInput::Peer(message)) if message.is_bound_proposal() => {
                 message.term = Term(0);
-                message.commit = Index(0);
             }
             (Bug::RevokeByDeposed, RaftInput::ProposeAsLeader { id, data, .. })
                 if is_revocation(data) =>

@@ -159,6 +159,20 @@ fn bound_proposal_is_dropped_by_all_but_leader_of_its_term() {
 }
 
 #[test]
+fn leader_accepts_bound_proposal_as_previous_release_sends_it() {
+    for (role, config) in enumerate_setups() {
+        let mut raft = new_member(role, config);
+        let old_status = raft.status();
+        let mut proposal = build_message(Prop, TERM);
+        proposal.commit = Index(u64::MAX);
+        raft.step(proposal).expect("the commit index of a proposal is not checked");
+
+        assert_eq!(raft.status().last > old_status.last, old_status.role == Role::Leader);
+        assert_eq!(raft.status().commit, old_status.commit);
+    }
+}
+
+#[test]
 fn leader_message_of_current_term_is_followed_unless_another_leader_is_known() {
     for (role, config) in enumerate_setups() {
         for kind in [App, Heartbeat, Snap] {

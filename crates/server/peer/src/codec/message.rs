@@ -183,7 +183,7 @@ pub fn decode_message(mut data: Bytes) -> Result<Message, PeerProtocolError> {
 /// out of higher values and could never be elected again.
 pub(crate) fn check_terms_and_indexes(message: &Message) -> Result<(), PeerProtocolError> {
     let Message { term, log_term, index, commit, reject_hint, .. } = message;
-    // A bound proposal's commit index is out of range on purpose (raft.md 9.5).
+    // Mainstay 0.3.0 sends `u64::MAX` in this unused field of a bound proposal (raft.md 9.5).
     let commit = if message.is_bound_proposal() { 0 } else { commit.0 };
     let message_values = [term.0, log_term.0, index.0, commit, reject_hint.0];
     let snapshot_values =

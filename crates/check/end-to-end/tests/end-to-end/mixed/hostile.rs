@@ -4,7 +4,6 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,8 +13,6 @@ use mainstay_end_to_end::cluster::{ClusterSpec, ProcessCluster};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::http2::MAGIC;
-
-use crate::previous_release::RELEASE_0_2_0;
 
 /// Maximum growth of a member's memory in kilobytes: three times the largest message sent here.
 /// The message is buffered both in chunks and reassembled, and the allocator may not return that
@@ -360,7 +357,7 @@ fn post_proposal(cluster: &ProcessCluster, key: &'static str, term: Option<u64>)
 
     let mut body = encode_raft_message(&[(1, 2), (2, cluster.nodes[0].id), (3, sender.member_id)]);
     if let Some(term) = term {
-        body.extend(encode_raft_message(&[(4, term), (8, u64::MAX)]));
+        body.extend(encode_raft_message(&[(4, term)]));
     }
     // Field 7 is an entry, whose field 4 is its data. Both lengths fit into one byte.
     body.extend([7 << 3 | 2, request.len() as u8 + 2, 4 << 3 | 2, request.len() as u8]);
@@ -369,16 +366,17 @@ fn post_proposal(cluster: &ProcessCluster, key: &'static str, term: Option<u64>)
 }
 
 /// A follower binds a proposal to the term of a leader that has announced the check. If the leader
-/// is restarted from another binary meanwhile, that one must drop the proposal too, and survive.
-fn check_former_leader_drops_bound_proposal(kind: EtcdKind, binary: Option<PathBuf>) {
+/// is restarted as upstream etcd meanwhile, that must drop the proposal too, and survive.
+#[test]
+#[ignore = "needs upstream etcd"]
+fn upstream_member_drops_proposal_that_is_bound_to_its_former_term() {
     let mut cluster = ClusterSpec::unmixed("bound", EtcdKind::Mainstay, 3).start();
     cluster.wait_for_cluster_version();
     cluster.move_leader(0);
     let term = cluster.status(0).expect("the member responds").term;
 
     cluster.stop(0);
-    cluster.nodes[0].kind = kind;
-    cluster.nodes[0].binary = binary;
+    cluster.nodes[0].kind = EtcdKind::Upstream;
     cluster.restart(0);
     cluster.move_leader(2);
 
@@ -393,16 +391,4 @@ fn check_former_leader_drops_bound_proposal(kind: EtcdKind, binary: Option<PathB
         (count_keys(cluster, "unbound") == 1).then_some(())
     });
     assert_eq!(count_keys(&cluster, "bound"), 0);
-}
-
-#[test]
-#[ignore = "needs upstream etcd"]
-fn upstream_member_drops_proposal_that_is_bound_to_its_former_term() {
-    check_former_leader_drops_bound_proposal(EtcdKind::Upstream, None);
-}
-
-#[test]
-#[ignore = "soak: builds an earlier commit"]
-fn soak_release_0_2_0_drops_proposal_that_is_bound_to_its_former_term() {
-    check_former_leader_drops_bound_proposal(EtcdKind::Mainstay, Some(RELEASE_0_2_0.build_etcd()));
 }
