@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use mainstay_types::number::parse_duration;
+
 /// What a failpoint does when it triggers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -105,38 +107,12 @@ impl Action {
                 Some(Action::Return(unquote(value).unwrap_or_else(|| value.to_owned())))
             }
             ("sleep", Some(value)) => Some(Action::Sleep(match unquote(value) {
-                Some(text) => parse_go_duration(&text)?,
+                Some(text) => Duration::from_nanos(parse_duration(&text).ok()?.try_into().ok()?),
                 None => Duration::from_millis(value.parse().ok()?),
             })),
             _ => None,
         }
     }
-}
-
-/// Parses a duration in Go's notation: `1s`, `1.5h`, `2m30s`, `100ms`.
-fn parse_go_duration(text: &str) -> Option<Duration> {
-    let mut rest = text;
-    let mut total = Duration::ZERO;
-    while !rest.is_empty() {
-        let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..number_len].parse().ok()?;
-
-        let suffix = &rest[number_len..];
-        let unit_len = suffix.find(|c: char| c.is_ascii_digit()).unwrap_or(suffix.len());
-        let unit_seconds = match &suffix[..unit_len] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-
-        total += Duration::try_from_secs_f64(number * unit_seconds).ok()?;
-        rest = &suffix[unit_len..];
-    }
-    (!text.is_empty()).then_some(total)
 }
 
 #[cfg(test)]
@@ -166,15 +142,11 @@ mod tests {
     }
 
     #[test]
-    fn parse_go_duration_accepts_only_numbers_with_units() {
-        let cases =
-            [("1s", 1_000), ("100ms", 100), ("1.5s", 1_500), ("2m30s", 150_000), ("1h", 3_600_000)];
-        for (text, millis) in cases {
-            assert_eq!(parse_go_duration(text), Some(Duration::from_millis(millis)), "{text}");
-        }
-        for text in ["", "1", "s", "1x", "1.2.3s"] {
-            assert_eq!(parse_go_duration(text), None, "{text}");
-        }
+    fn sleep_accepts_quoted_duration_unless_it_is_negative_or_has_no_unit() {
+        let sleep = Action::Sleep(Duration::from_secs(150));
+        assert_eq!(Action::parse("sleep(\"2m30s\")"), Some(sleep));
+        assert_eq!(Action::parse("sleep(\"-1s\")"), None);
+        assert_eq!(Action::parse("sleep(\"1\")"), None);
     }
 
     #[test]
