@@ -1,4 +1,4 @@
-# What the chart does with its own values, those of version 0.1.0, and those of Bitnami's 8 to 12:
+# What the chart does with its own values, and with those of Bitnami's 8 to 12:
 #
 #   used        See values.yaml.
 #   template    Used, after expanding any templates in it.
@@ -46,9 +46,6 @@ restore:
   snapshot: used
   accept: used
 auth:
-  enabled: use auth.rbac.create
-  rootPassword: use auth.rbac.rootPassword
-  existingSecret: use auth.rbac.existingSecret
   rbac:
     create: used
     rootPassword: used
@@ -202,13 +199,6 @@ configuration: pass the settings in extraFlags or extraEnvVars
 existingConfigmap: pass the settings in extraFlags or extraEnvVars
 command: the pods must run the supervisor. Use extraFlags or initContainers
 args: use extraFlags
-replicas: use replicaCount
-storage: use persistence
-compaction: use autoCompactionMode and autoCompactionRetention
-tls: use auth.client and auth.peer
-monitoring: use metrics
-extraEnv: use extraEnvVars
-serviceAccountAnnotations: use serviceAccount.annotations
 customLivenessProbe: set the timing in livenessProbe
 customReadinessProbe: set the timing in readinessProbe
 customStartupProbe: a pod must be able to wait indefinitely for its cluster

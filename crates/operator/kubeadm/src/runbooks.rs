@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use clap::{Args, Subcommand};
 use mainstay_restore::terminal::{print_line, quote, to_exit_code};
 use mainstay_restore::{ArchivePoint, ConsentArgs, OldDataCommand, Risk};
@@ -50,7 +50,7 @@ pub enum KubeadmCommand {
     ///
     /// Stop all other members first. The backup is restored and checked before anything is stopped.
     /// The replaced data is kept, and the command ends by printing how to go back to it.
-    #[command(alias = "kubeadm-restore", after_help = ENVIRONMENT_HELP)]
+    #[command(after_help = ENVIRONMENT_HELP)]
     ClusterRestore(ClusterRestoreArgs),
     /// Set the data of this host's stopped member aside, so that it can join a restored cluster.
     SetDataAside(SetDataAsideArgs),
@@ -170,7 +170,7 @@ pub struct ClusterRestoreArgs {
     #[arg(long, value_name = "NODE")]
     lost: Vec<String>,
     /// Time to wait for each container to stop, and for the member to respond.
-    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 600)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     timeout: u32,
     /// Client URL of the member (default: the one in its manifest).
     #[arg(long, value_name = "URL")]
@@ -184,8 +184,6 @@ pub struct ClusterRestoreArgs {
     /// Manifest that starts the restored member (default: the host's own).
     #[arg(long, value_name = "FILE")]
     restore_pod: Option<PathBuf>,
-    #[arg(long, hide = true, value_parser = reject_unsupported_to_flag)]
-    to: Option<String>,
     #[command(flatten)]
     consent: ConsentArgs,
     #[command(flatten)]
@@ -223,10 +221,6 @@ fn parse_yaml_safe_path(text: &str) -> anyhow::Result<String> {
         "specify an absolute path of letters, digits and ._/-"
     );
     Ok(path.to_owned())
-}
-
-fn reject_unsupported_to_flag(_: &str) -> anyhow::Result<String> {
-    bail!("omit --to: kubeadm upgrade would switch from another directory back to the old data")
 }
 
 impl KubeadmCommand {

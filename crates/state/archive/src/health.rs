@@ -86,8 +86,7 @@ impl ArchiveHealth {
     pub fn check(&self, now_ms: u64) -> Result<(), ArchiveProblem> {
         let age_ms = |time_ms| now_ms.saturating_sub(time_ms);
         let is_verification_overdue = match self.verified_at {
-            // Members of release 0.1.0 do not report their oldest base snapshot.
-            0 => self.oldest_base > 0 && age_ms(self.oldest_base) > FIRST_VERIFICATION_AGE_MS_MAX,
+            0 => age_ms(self.oldest_base) > FIRST_VERIFICATION_AGE_MS_MAX,
             verified_at => age_ms(verified_at) > VERIFICATION_AGE_MS_MAX,
         };
 

@@ -95,8 +95,6 @@ pub fn collect_events(cluster: &InspectedCluster) -> Vec<ReportedEvent> {
 fn leader_name(cluster: &InspectedCluster, id: u64) -> String {
     match cluster.members.iter().find(|member| member.id == id) {
         Some(member) => member.name.clone(),
-        // Release 0.1.0 did not record the winner's ID in election events.
-        None if id == 0 => "a member".to_owned(),
         None => format!("{id:x}"),
     }
 }

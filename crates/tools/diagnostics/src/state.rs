@@ -110,8 +110,6 @@ impl InspectedMember {
         let etcd_version = &self.status.as_ref()?.version;
         Some(match self.metrics.samples("mainstay_server_version").next() {
             Some((labels, _)) => format!("Mainstay {}", label_value(labels, "version")),
-            // Releases up to 0.2.0 do not report their own version.
-            None if self.is_mainstay => format!("Mainstay (etcd {etcd_version})"),
             None => format!("etcd {etcd_version}"),
         })
     }
@@ -321,10 +319,7 @@ impl InspectedCluster {
         ];
         let build_row = |member: &InspectedMember| {
             let metrics = &member.metrics;
-            // Older members do not measure their memory.
-            let used = metrics
-                .get("mainstay_memory_used_bytes")
-                .map_or("-".into(), |bytes| ReportCell::Bytes(bytes as u64));
+            let used = ReportCell::Bytes(metrics.get("mainstay_memory_used_bytes")? as u64);
             let budget = ReportCell::Bytes(metrics.get("mainstay_memory_budget_bytes")? as u64);
             // Each column between `budget` and `waiting` is named after its memory account.
             let accounts = COLUMNS[3..COLUMNS.len() - 1]

@@ -198,8 +198,6 @@ data: {size: "{{ .Values.etcd.replicaCount }}", auth: "{{ .Values.etcd.auth.rbac
 
     let result = render("etcd.disasterRecovery.enabled=true");
     assert!(result.is_err_and(|error| error.contains("is not supported: use archive.url")));
-    let result = render("etcd.tls.client.enabled=true");
-    assert!(result.is_err_and(|error| error.contains("tls is not supported: use auth.client")));
 }
 
 #[test]

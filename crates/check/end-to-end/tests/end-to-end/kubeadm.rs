@@ -458,7 +458,7 @@ fn check_rejected_restores(node: &KubeadmNode, directory: &Path, snapshot: &Path
     fs::write(&damaged_snapshot, bytes).expect("write the file");
     assert_rejected(restore_command().arg(&damaged_snapshot), "does not match its checksum");
 
-    for args in [&["--data-dir", "relative", "x"][..], &["--to", "/x", "x"], &["--what", "x"]] {
+    for args in [&["--data-dir", "relative", "x"][..], &["--what", "x"]] {
         let output = run(restore_command().args(args));
         assert_eq!(output.status.code(), Some(2), "{}", to_string_lossy(&output.stderr));
     }
@@ -484,7 +484,7 @@ fn kubeadm_restore_can_be_aborted_if_member_does_not_start() {
     let KubeadmNode { root, client_url, kubelet } = node;
     drop(kubelet);
     let output =
-        run(script_command("kubeadm-restore.sh", &root).args(["--patience", "1"]).arg(&snapshot));
+        run(script_command("kubeadm-restore.sh", &root).args(["--timeout", "1"]).arg(&snapshot));
     let stderr = to_string_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
 

@@ -1,7 +1,7 @@
 //! The part of the flag table that upstream etcd does not have.
 
 use super::FlagSpec;
-use super::FlagSupport::{NotNeeded, Works};
+use super::FlagSupport::Works;
 use super::FlagType::{Bool, Choice, Duration, Text, Uint, Uint32};
 use super::rows::flag;
 
@@ -40,14 +40,6 @@ pub(super) const MAINSTAY_FLAGS: &[FlagSpec] = &[
         "=",
         "Interval between checkpoints of a lease's remaining TTL (feature gate LeaseCheckpoint). \
          Shorter leases are not checkpointed.",
-    ),
-    flag(
-        NotNeeded("a leader does not delay writes"),
-        "max-round-interval",
-        Duration,
-        "4ms",
-        "=",
-        "Deprecated. Accepted for configurations of Mainstay 0.1.",
     ),
     flag(
         Works,

@@ -33,6 +33,7 @@ fn healthy_cluster_facts() -> ClusterFacts {
         let metrics = ScrapedMetrics::parse(&format!(
             "mainstay_disk_free_bytes 1e10\netcd_debugging_mvcc_compact_revision 7\n\
              mainstay_archive_lag_seconds 1\nmainstay_archive_base_timestamp_seconds 1.8e9\n\
+             mainstay_archive_oldest_base_timestamp_seconds 1.8e9\n\
              mainstay_archive_active {}",
             u8::from(id == 3)
         ));
@@ -134,7 +135,12 @@ const FAULTS: &[FaultCase] = &[
     }),
     ("archive", "no new base", |facts| facts.now_ms += 3 * 86_400_000),
     ("archive", "overdue", |facts| {
-        set_last_member_metrics(facts, "mainstay_archive_oldest_base_timestamp_seconds 1.7e9")
+        let metrics = "mainstay_archive_lag_seconds 1\nmainstay_archive_active 1\n\
+             mainstay_archive_base_timestamp_seconds 1.8e9\n\
+             mainstay_archive_oldest_base_timestamp_seconds 1.7e9";
+        for member in &mut facts.cluster.members {
+            member.metrics = ScrapedMetrics::parse(metrics);
+        }
     }),
     ("member-down", "m3", |facts| last_member(facts).status = None),
     ("unavailable", "m3 has no leader", |facts| last_member_status(facts).leader = 0),
