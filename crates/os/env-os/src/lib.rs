@@ -26,6 +26,7 @@ mod process_times;
 mod read_file;
 mod rng;
 mod signals;
+mod staged_file;
 pub mod threads;
 mod yield_to_io;
 
@@ -49,6 +50,7 @@ pub use process_times::{ProcessTimes, RunQueueWaits};
 pub use read_file::read_file;
 pub use rng::OsRng;
 pub use signals::StopSignals;
+pub use staged_file::{StagedFile, replace_file};
 pub use yield_to_io::wake_after_io;
 
 /// Sets up the process the way Go's runtime does (docs/design/mixed-clusters.md). Every binary must

@@ -87,10 +87,14 @@ impl OpenDirectory {
     /// # Errors
     /// Fails if the old entry cannot be deleted, or the file cannot be created.
     pub fn create_file(&self, name: impl AsRef<Path>) -> io::Result<File> {
-        let path = self.entry(name);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => File::options().read(true).write(true).create_new(true).mode(FILE_MODE).open(path),
-        }
+        create_in_place_of(&self.entry(name))
+    }
+}
+
+/// Creates an empty file with mode 0600, without following a link at `path`.
+pub(crate) fn create_in_place_of(path: &Path) -> io::Result<File> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => File::options().read(true).write(true).create_new(true).mode(FILE_MODE).open(path),
     }
 }

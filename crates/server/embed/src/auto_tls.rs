@@ -2,12 +2,12 @@
 //!
 //! The files are generated once and stored under `fixtures/` in the data directory, as in etcd.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_config::{Config, TlsFiles, Url};
+use mainstay_env_os::replace_file;
 use mainstay_startup_files::{auto_tls_dir, auto_tls_paths};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -100,19 +100,9 @@ fn generate_certificate(
 
     mainstay_env_os::create_private_directory(dir)?;
     // Write the certificate last: once both files exist, later startups reuse them.
-    write_atomically(key_path, &key_pair.serialize_pem())?;
+    replace_file(key_path, key_pair.serialize_pem().as_bytes())?;
     info!(path = %key_path.display(), "created key file");
-    write_atomically(cert_path, &certificate.pem())?;
+    replace_file(cert_path, certificate.pem().as_bytes())?;
     info!(path = %cert_path.display(), "created cert file");
     Ok(())
-}
-
-/// Atomically writes a file that only its owner can read, so that an interrupted startup never
-/// leaves a partial file.
-fn write_atomically(path: &Path, contents: &str) -> std::io::Result<()> {
-    let temp_path = path.with_extension("tmp");
-    let mut file = mainstay_env_os::create_private_file(&temp_path)?;
-    file.write_all(contents.as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&temp_path, path)
 }

@@ -111,6 +111,7 @@ impl HistorySave {
     }
 }
 
+/// Does not sync: losing the history is harmless, and a sync could delay those of the WAL.
 fn write_history(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = path.with_extension("new");
     mainstay_env_os::create_private_file(&temp_path)?.write_all(bytes)?;

@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
+use mainstay_env_os::{StagedFile, inherit_owner};
 
 /// Returns the stored number, or `None` if the file does not exist.
 pub(super) fn read(path: &Path) -> anyhow::Result<Option<u64>> {
@@ -21,11 +22,11 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Option<u64>> {
 
 /// Replaces the file atomically, and makes both it and its directory durable.
 pub(super) fn write(path: &Path, number: u64) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    let mut file = mainstay_env_os::create_private_file(&temp_path)?;
-    writeln!(file, "{number}")?;
-    file.sync_all()?;
-    std::fs::rename(temp_path, path)?;
+    let staged_file = StagedFile::write(path, |file| {
+        inherit_owner(file);
+        writeln!(file, "{number}")
+    })?;
+    staged_file.commit()?;
 
     // The directory itself may be new, so sync its parent as well.
     for directory in path.ancestors().skip(1).take(2) {
