@@ -1,13 +1,12 @@
 //! File locks that are compatible with etcd and bbolt.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io;
 
 use mainstay_env::LockKind;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use rustix::fs::{FlockOperation, flock};
 
 /// Tries to take an exclusive lock. Returns `false` if another process holds it.
 ///
@@ -30,7 +29,7 @@ pub(crate) fn try_lock_exclusive(file: &File, kind: LockKind) -> io::Result<bool
 pub(crate) fn release(file: &File) {
     // If unlocking fails, the lock is released when the file is closed.
     let _ = set_ofd_lock(file, libc::F_UNLCK);
-    let _ = flock(file, FlockOperation::Unlock);
+    let _ = file.unlock();
 }
 
 /// Sets or clears an open-file-description (OFD) lock on the whole file, without blocking.
@@ -46,9 +45,9 @@ fn set_ofd_lock(file: &File, lock_type: libc::c_int) -> Result<(), Errno> {
 }
 
 fn try_flock(file: &File) -> io::Result<bool> {
-    match flock(file, FlockOperation::NonBlockingLockExclusive) {
+    match file.try_lock() {
         Ok(()) => Ok(true),
-        Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
-        Err(error) => Err(error.into()),
+        Err(TryLockError::WouldBlock) => Ok(false),
+        Err(TryLockError::Error(error)) => Err(error),
     }
 }

@@ -218,8 +218,9 @@ impl AuditRecord {
 /// Truncates a string that exceeds [`AUDIT_TEXT_BYTES_MAX`], and marks it with `...`.
 fn truncate_field(field: &mut String) {
     if field.len() > AUDIT_TEXT_BYTES_MAX {
-        let boundary = (0..=AUDIT_TEXT_BYTES_MAX).rfind(|&end| field.is_char_boundary(end));
-        *field = format!("{}...", &field[..boundary.unwrap_or(0)]);
+        field.truncate(field.floor_char_boundary(AUDIT_TEXT_BYTES_MAX));
+        field.push_str("...");
+        field.shrink_to_fit();
     }
 }
 
