@@ -31,7 +31,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use mainstay_restore::terminal::{print_line, quote};
+use mainstay_local_host::terminal::{print_line, quote};
 
 use crate::host_address::HostAddress;
 use desired::DesiredCluster;

@@ -23,8 +23,8 @@ mod systemd_restore;
 
 use std::process::ExitCode;
 
-use mainstay_restore::process::block_on;
-use mainstay_restore::terminal::to_exit_code;
+use mainstay_local_host::process::block_on;
+use mainstay_local_host::terminal::to_exit_code;
 
 /// The commands of this crate. The comments on the variants are their `--help` text.
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -5,17 +5,18 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use futures_util::future::join_all;
 use mainstay_cli::args::parse_duration_flag;
+use mainstay_etcd_admin::EtcdClientPool;
+use mainstay_local_host::process::run_to_completion;
+use mainstay_local_host::terminal::report;
+use mainstay_local_host::wait::{DATA_TIMEOUT_FACTOR, retry_async};
 use mainstay_operator_plan::{ObservedMember, check_other_members};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_restore::etcd::EtcdClientPool;
-use mainstay_restore::process::{DATA_TIMEOUT_FACTOR, POLL_INTERVAL, run_to_completion};
-use mainstay_restore::terminal::report;
 use mainstay_types::url::split_host_port;
 
 use crate::etcdctl_env;
@@ -53,7 +54,7 @@ pub(crate) async fn run(args: &RollArgs) -> Result<()> {
 
     for target in roll.select_targets().await.context(progress)? {
         roll.check_can_stop(&target).await.context(progress)?;
-        wait_until(args.timeout, async || roll.make_follower(&target).await)
+        retry_async(args.timeout, async || roll.make_follower(&target).await)
             .await
             .context(progress)?;
 
@@ -64,7 +65,7 @@ pub(crate) async fn run(args: &RollArgs) -> Result<()> {
         report(format_args!("{name} is back"));
 
         progress = "the remaining members were not stopped";
-        wait_until(args.timeout, async || roll.check_all_healthy().await)
+        retry_async(args.timeout, async || roll.check_all_healthy().await)
             .await
             .context(progress)?;
     }
@@ -276,7 +277,7 @@ impl Roll<'_> {
 
         report(format_args!("stopping {} at {endpoint}", member.name));
         run_user_command(stop.clone().or(systemctl("stop")), target, *timeout).await?;
-        wait_until(*timeout, async || {
+        retry_async(*timeout, async || {
             ensure!(self.etcd.status(endpoint).await.is_err(), "{endpoint} has not stopped");
             Ok(())
         })
@@ -286,7 +287,8 @@ impl Roll<'_> {
 
         report(format_args!("starting {}", member.name));
         run_user_command(start.clone().or(systemctl("start")), target, *timeout).await?;
-        wait_until(*timeout, async || self.check_serving(endpoint, member.id).await.map(drop)).await
+        retry_async(*timeout, async || self.check_serving(endpoint, member.id).await.map(drop))
+            .await
     }
 }
 
@@ -304,18 +306,6 @@ async fn run_user_command(
     let result =
         tokio::task::spawn_blocking(move || run_to_completion(&mut command, timeout)).await?;
     result.map(drop).with_context(|| format!("`{script}` failed"))
-}
-
-/// Repeats `check` until it succeeds. After `timeout`, returns its last error.
-async fn wait_until(timeout: Duration, check: impl AsyncFn() -> Result<()>) -> Result<()> {
-    let start = Instant::now();
-    loop {
-        let result = check().await;
-        if result.is_ok() || start.elapsed() >= timeout {
-            return result.with_context(|| format!("timed out after {timeout:?}"));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 fn is_nospace_alarm(status_error: &str) -> bool {

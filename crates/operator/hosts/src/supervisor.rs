@@ -25,11 +25,11 @@ use anyhow::{Context as _, Result, bail};
 use futures_util::future::join_all;
 use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_env_os::{OsDisk, StopSignals};
+use mainstay_local_host::process::block_on;
 use mainstay_operator_plan::supervisor::{
     ClusterHistory, PeerHostState, SupervisorRequest, SupervisorStep, SupervisorView,
     SupervisorWaitReason, VolumeState, must_leave, next_step,
 };
-use mainstay_restore::process::block_on;
 use mainstay_restore::{ArchivePoint, BackupSource, MemberDir, Risk, format_facts};
 use mainstay_snapshot_file::read_latest_revision;
 use mainstay_types::{ClusterId, MemberId};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use mainstay_cli::args::parse_duration_flag;
-use mainstay_restore::terminal::{print_line, quote};
+use mainstay_local_host::terminal::{print_line, quote};
 use mainstay_restore::{
     BackupSource, ConsentArgs, LocalDeployment, LocalRestore, MemberInvocation, MemberSettings,
     RestoreIntent, RestoreRecord,

@@ -12,12 +12,12 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
 use mainstay_client::{ClientOptions, http_get};
+use mainstay_etcd_admin::{LOCAL_ENDPOINT, find_metric};
+use mainstay_local_host::crash;
 use mainstay_operator_plan::{
     AgentReport, AgentStep, EncryptionProvider, InstalledComponent, KubeComponent, MemberJoinPlan,
     RestartLockHolder, check_member_can_stop, next_agent_step, plan_member_join,
 };
-use mainstay_restore::crash;
-use mainstay_restore::etcd::{LOCAL_ENDPOINT, find_metric};
 use tracing::{info, warn};
 
 use crate::api::ignore_conflict;

@@ -11,9 +11,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mainstay_client::{ClientOptions, http_get};
+use mainstay_etcd_admin::{LOCAL_ENDPOINT, find_metric};
+use mainstay_local_host::files::{none_if_not_found, write_atomically};
 use mainstay_operator_plan::KubeComponent;
-use mainstay_restore::etcd::{LOCAL_ENDPOINT, find_metric};
-use mainstay_restore::files::{none_if_not_found, write_atomically};
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 use tracing::info;
 

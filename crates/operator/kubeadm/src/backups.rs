@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use mainstay_restore::etcd::LOCAL_ENDPOINT;
-use mainstay_restore::files::{none_if_not_found, write_atomically};
-use mainstay_restore::{process, save_backup};
+use mainstay_etcd_admin::LOCAL_ENDPOINT;
+use mainstay_local_host::files::{none_if_not_found, write_atomically};
+use mainstay_local_host::process;
+use mainstay_restore::save_backup;
 use tracing::info;
 
 use crate::context::{OperatorContext, unix_time_secs};

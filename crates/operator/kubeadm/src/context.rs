@@ -12,11 +12,11 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use mainstay_client::ClientOptions;
+use mainstay_etcd_admin::{EtcdClientPool, LOCAL_ENDPOINT};
 use mainstay_operator_plan::{
     KubeComponent, ObservedCluster, ObservedHost, ObservedMember, RestartLock, RestartLockHolder,
     progressing_condition,
 };
-use mainstay_restore::etcd::{EtcdClientPool, LOCAL_ENDPOINT};
 use parking_lot::Mutex;
 
 use crate::api::ApiClient;

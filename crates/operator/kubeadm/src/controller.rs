@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, Patch, PostParams};
 use kube::{Api, ResourceExt as _};
+use mainstay_local_host::crash;
 use mainstay_operator_plan::{
     EncryptionInputs, EncryptionProvider, EncryptionStep, KubeComponent, MembershipStep,
     RevisionFailure, RolloutStatus, check_component_can_stop, is_restart_abandoned,
     next_membership_step, next_rollout_status, progressing_condition,
 };
-use mainstay_restore::crash;
 use serde_json::Value;
 use tracing::info;
 

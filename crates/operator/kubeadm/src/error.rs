@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use mainstay_etcd_admin::EtcdRequestError;
 use mainstay_operator_plan::{KubeComponent, RolloutObstacle};
-use mainstay_restore::etcd::EtcdRequestError;
 
 use crate::api::ApiError;
 use crate::keys::KeyDerivationError;

@@ -15,9 +15,9 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
+use mainstay_local_host::crash;
+use mainstay_local_host::files::{none_if_not_found, write_atomically};
 use mainstay_operator_plan::{InstalledComponent, KubeComponent};
-use mainstay_restore::crash;
-use mainstay_restore::files::{none_if_not_found, write_atomically};
 use mainstay_restore::{EarlierRecord, MemberDir, RestoreRecord, new_old_data_name};
 use mainstay_types::DataDir;
 

@@ -9,8 +9,8 @@ use futures_util::stream::{self, StreamExt as _};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
 use kube::api::{GetParams, ListParams, PostParams};
+use mainstay_local_host::crash;
 use mainstay_operator_plan::{EncryptionProvider, KubeComponent, RolloutObstacle};
-use mainstay_restore::crash;
 use tracing::info;
 
 use crate::api::{ApiClient, ApiError};

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use mainstay_restore::terminal::{print_line, quote, to_exit_code};
+use mainstay_local_host::terminal::{print_line, quote, to_exit_code};
 use mainstay_restore::{ArchivePoint, ConsentArgs, OldDataCommand, Risk};
 
 use host::RunbookHost;

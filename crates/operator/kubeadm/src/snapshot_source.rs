@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use mainstay_cli::progress::start_spinner;
-use mainstay_restore::process::run_with_timeout;
+use mainstay_local_host::process::run_with_timeout;
 use mainstay_restore::{MemberFacts, SnapshotSource};
 use serde_json::Value;
 

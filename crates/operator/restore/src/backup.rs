@@ -9,6 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_env_os::OsDisk;
+use mainstay_local_host::files::list_dir;
+use mainstay_local_host::process::run_to_completion;
+use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::wait::DATA_TIMEOUT_FACTOR;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_snapshot_file::{
     LoggedDb, check_damage_marker, checksum_matches, describe_dropped_alarm, into_snapshot,
@@ -16,9 +20,6 @@ use mainstay_snapshot_file::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::files::list_dir;
-use crate::process::{DATA_TIMEOUT_FACTOR, run_to_completion};
-use crate::terminal::{print_line, quote};
 use crate::{
     DataFacts, MemberDir, Risk, StagingDir, check_space, describe_time, format_facts, old_data,
 };

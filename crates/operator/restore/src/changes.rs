@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use mainstay_client::Client;
 use mainstay_diff::{State, find_member_db, new_progress_bar, summarize};
 use mainstay_kube_objects::printable;
+use mainstay_local_host::terminal::quote;
 
-use crate::terminal::quote;
 use crate::{BackupSource, CurrentData, MemberDir, check_space};
 
 /// The timeout of each request to a member.

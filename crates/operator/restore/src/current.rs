@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use mainstay_client::ClientOptions;
+use mainstay_etcd_admin::EtcdClientPool;
+use mainstay_local_host::process::block_on;
 use tokio::time::timeout;
 
 use crate::MemberDir;
-use crate::etcd::EtcdClientPool;
-use crate::process::block_on;
 
 /// How long a restore waits for something that it reads from the current data.
 const READ_TIMEOUT: Duration = Duration::from_mins(1);

@@ -14,6 +14,8 @@ use std::path::Path;
 use anyhow::Result;
 use mainstay_cli::progress::start_spinner;
 use mainstay_env_os::OsDisk;
+use mainstay_etcd_admin::EtcdClientPool;
+use mainstay_local_host::terminal::print_line;
 use mainstay_snapshot_file::scan_changes;
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +23,6 @@ pub use config::ApiServerKeys;
 use config::Readability;
 use stored::{Envelope, find_resource_prefix, is_object};
 
-use crate::etcd::EtcdClientPool;
-use crate::terminal::print_line;
 use crate::{CurrentData, Risk};
 
 /// What reads values that are not encrypted.

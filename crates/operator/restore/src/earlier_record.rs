@@ -8,12 +8,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use mainstay_local_host::files::{delete_durably, list_dir, none_if_not_found};
+use mainstay_local_host::terminal::quote;
 use serde::Deserialize;
 
 use crate::MemberDir;
-use crate::files::{delete_durably, list_dir, none_if_not_found};
 use crate::old_data::read_set_aside_time;
-use crate::terminal::quote;
 use crate::time_in_name::find_time_in_name;
 
 const RECORD_FILE: &str = "last-restore.json";

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use mainstay_backend::{Bucket, bolt::BoltReader};
 use mainstay_config::Url;
 use mainstay_env_os::OsDisk;
+use mainstay_etcd_admin::EtcdClientPool;
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_snapshot_file::{read_latest_revision, read_members, read_status};
 use mainstay_types::{ClusterId, MemberId};
@@ -15,7 +16,6 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use crate::MemberDir;
-use crate::etcd::EtcdClientPool;
 use crate::kubernetes::{KubernetesFacts, SYSTEM_NAMESPACE_KEYS, read_uid};
 use crate::old_data::read_set_aside_time;
 use crate::time_in_name::find_time_in_name;

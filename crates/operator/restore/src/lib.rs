@@ -14,19 +14,15 @@
 //! | Switch, or put the old member back | [`MemberDir`] |
 //! | Check what is served | [`DataFacts::read_member`] |
 //!
-//! It also has what both products of `mainstay-operator` need besides: [`save_backup`], the [`etcd`]
-//! client, and helpers for [`files`], child processes ([`process`]) and the [`terminal`].
+//! [`save_backup`] writes the backups that a restore reads.
 #![expect(clippy::missing_errors_doc, reason = "errors are messages that callers only print")]
 
 mod backup;
 mod changes;
-pub mod crash;
 mod current;
 mod decryption;
 mod earlier_record;
-pub mod etcd;
 mod facts;
-pub mod files;
 mod kubernetes;
 mod local;
 mod machine;
@@ -37,13 +33,11 @@ mod old_data;
 mod old_data_commands;
 mod peers;
 mod procedure;
-pub mod process;
 mod record;
 mod risk;
 mod save;
 mod settings;
 mod stage;
-pub mod terminal;
 mod time_in_name;
 
 pub use backup::{ArchivePoint, Backup, BackupSource, describe_other_directory};

@@ -10,11 +10,12 @@ use futures_util::future::join_all;
 use mainstay_cli::progress::start_spinner;
 use mainstay_client::{ClientCredentials, ClientOptions};
 use mainstay_config::Url;
+use mainstay_etcd_admin::{EtcdClientPool, HEALTH_PATH, http_get};
+use mainstay_local_host::process::block_on;
+use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::wait::retry;
 
-use crate::etcd::{EtcdClientPool, HEALTH_PATH, http_get};
 use crate::newest_copy::{self, NewestData, OwnCopy};
-use crate::process::{block_on, retry};
-use crate::terminal::{print_line, quote};
 use crate::{
     ApiServerKeys, Backup, BackupSource, ChangePreview, ConsentArgs, CurrentData, DataFacts,
     DecryptionCheck, MemberDir, MemberFacts, MemberSettings, RestoreIntent, RestoreObservation,

@@ -22,13 +22,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use mainstay_env_os::{OpenDirectory, OsDisk, inherit_owner, sync_directory};
+use mainstay_local_host::crash;
+use mainstay_local_host::files::{format_now, list_dir, none_if_not_found};
 use mainstay_types::DataDir;
 use mainstay_wal::{SnapshotRecord, WalError, WalMetadata, WalReplay};
 use rustix::fs::{RenameFlags, renameat_with};
 
-use crate::files::{format_now, list_dir, none_if_not_found};
 use crate::machine::MemberKind;
-use crate::{RestoreProgress, RestoreRecord, crash};
+use crate::{RestoreProgress, RestoreRecord};
 
 const MEMBER: &str = DataDir::MEMBER;
 const OLD_DATA_PREFIX: &str = "replaced-";

@@ -11,14 +11,14 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use mainstay_client::ClientOptions;
+use mainstay_etcd_admin::{EtcdClientPool, HEALTH_PATH, find_metric, http_get};
+use mainstay_local_host::files::write_atomically;
+use mainstay_local_host::process::block_on;
+use mainstay_local_host::terminal::print_line;
 use mainstay_types::MemberId;
 use serde::{Deserialize, Serialize};
 
-use crate::etcd::{EtcdClientPool, HEALTH_PATH, find_metric, http_get};
-use crate::files::write_atomically;
 use crate::old_data::read_set_aside_time;
-use crate::process::block_on;
-use crate::terminal::print_line;
 use crate::{CurrentData, DataFacts, MemberDir, MemberFacts, Risk, describe_time};
 
 const NOTE_FILE: &str = "last-comparison.json";

@@ -11,12 +11,12 @@ use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use mainstay_cli::table::format_table;
 use mainstay_env_os::{OpenDirectory, OsDisk};
+use mainstay_local_host::files::list_dir;
 use mainstay_snapshot_file::{LoggedDb, check_damage_marker, verify_page_checksums};
 use mainstay_types::format_bytes;
 use mainstay_wal::recovery::LostEntries;
 use serde::{Deserialize, Serialize};
 
-use crate::files::list_dir;
 use crate::time_in_name::find_time_in_name;
 use crate::{DataFacts, MemberDir, is_old_data_name, read_corrupt_members};
 

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use mainstay_cli::progress::start_spinner;
+use mainstay_local_host::files::list_dir;
+use mainstay_local_host::terminal::print_line;
 
-use crate::files::list_dir;
-use crate::terminal::print_line;
 use crate::{
     ConsentArgs, MemberDir, OldData, RestoreRecord, format_old_data, is_old_data_name,
     split_old_data_path,

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use mainstay_local_host::terminal::print_line;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::terminal::print_line;
 use crate::{ConsentArgs, Risk};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use mainstay_local_host::terminal::print_line;
 
 use crate::machine::{RestoreRefusal, RestoreRequest, RestoreState, RestoreStep, next_step};
-use crate::terminal::print_line;
 use crate::{
     BackupSource, ConsentArgs, EarlierRecord, RestoreIntent, RestoreObservation, RestoreProgress,
     RestoreRecord, Risk, StagedMember, crash, new_old_data_name,

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use mainstay_cli::etcdutl::TERMS_PER_EPOCH;
+use mainstay_local_host::files::{delete_durably, none_if_not_found, write_atomically};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{delete_durably, none_if_not_found, write_atomically};
 use crate::machine::MemberKind;
 use crate::{MemberDir, RestoreObservation, RestoreProgress, is_old_data_name};
 

@@ -11,9 +11,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_cli::progress::start_spinner;
 use mainstay_env_os::{OsDisk, sync_directory_if_supported};
+use mainstay_local_host::terminal::{print_line, report};
 use tempfile::NamedTempFile;
 
-use crate::terminal::{print_line, report};
 use crate::{Backup, MemberFacts, Risk, describe_time, format_facts, read_corrupt_members};
 
 /// A way to reach one member.

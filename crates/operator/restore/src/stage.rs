@@ -15,6 +15,9 @@ use mainstay_client::ClientOptions;
 use mainstay_config::Config;
 use mainstay_config::table::env_var_name;
 use mainstay_env_os::OsDisk;
+use mainstay_etcd_admin::{EtcdClientPool, HEALTH_PATH, http_get};
+use mainstay_local_host::process::block_on;
+use mainstay_local_host::wait::{DATA_TIMEOUT_FACTOR, retry};
 use mainstay_snapshot_file::{
     AlarmPolicy, InitialMembers, RestoreOptions, choose_unused_revision, read_latest_revision,
 };
@@ -22,8 +25,6 @@ use mainstay_wal::WalOptions;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::etcd::{EtcdClientPool, HEALTH_PATH, http_get};
-use crate::process::{DATA_TIMEOUT_FACTOR, block_on, retry};
 use crate::{Backup, MemberDir, MemberSettings, Risk, StagingDir};
 
 /// Prefixes of the flags that concern the world outside a member's data directory. A trial runs with

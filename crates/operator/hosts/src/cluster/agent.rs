@@ -17,8 +17,8 @@ use std::sync::mpsc::{self, Sender};
 use std::thread::{self, JoinHandle};
 
 use anyhow::Result;
-use mainstay_restore::process::block_on;
-use mainstay_restore::terminal::print_line;
+use mainstay_local_host::process::block_on;
+use mainstay_local_host::terminal::print_line;
 use mainstay_restore::{DataFacts, MemberSettings, OldData, is_responding};
 use rustix::process::{Signal, kill_current_process_group, setpgid};
 use serde_json::{Value, to_value};

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use jiff::{SignedDuration, Timestamp};
-use mainstay_restore::files::list_dir;
+use mainstay_local_host::files::list_dir;
 
 use super::authority::{CERT_FILE, CertificateAuthority};
 use super::instructions;

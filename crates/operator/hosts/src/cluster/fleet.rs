@@ -1,12 +1,12 @@
 //! The sessions with all hosts, and the comparison of each host with the cluster file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use mainstay_local_host::terminal::print_line;
+use mainstay_local_host::wait::poll_until;
 use mainstay_operator_plan::cluster::{ClusterSurvey, SurveyedHost};
-use mainstay_restore::process::POLL_INTERVAL;
-use mainstay_restore::terminal::print_line;
 use mainstay_restore::{
     DataFacts, RestoreObservation, RestoreProgress, RestoreRecord, new_old_data_name,
 };
@@ -101,14 +101,13 @@ impl Fleet<'_> {
         print_line(format_args!("Checking {address}"));
         let mut agent = AgentSession::open(destination, self.binaries, self.timeout)?;
         // By then, the agent of a run that was interrupted has exited.
-        let deadline = Instant::now() + SILENCE_MAX + KEEPALIVE_INTERVAL;
-        while !agent.call::<bool>(&AgentRequest::Lock)? {
-            ensure!(
-                Instant::now() < deadline,
-                "another run is in progress, or this machine is known under two addresses"
-            );
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let lock_timeout = SILENCE_MAX + KEEPALIVE_INTERVAL;
+        let try_lock = || agent.call::<bool>(&AgentRequest::Lock);
+        let is_locked = poll_until(lock_timeout, try_lock, |is_locked| *is_locked)?;
+        ensure!(
+            is_locked,
+            "another run is in progress, or this machine is known under two addresses"
+        );
 
         let mut host = ConnectedHost {
             address: address.clone(),

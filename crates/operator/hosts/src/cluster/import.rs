@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use mainstay_restore::terminal::print_line;
+use mainstay_local_host::terminal::print_line;
 
 use super::authority::CERT_FILE;
 use super::binaries::{Binaries, BinariesArgs};

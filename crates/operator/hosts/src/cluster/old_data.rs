@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
 use mainstay_cli::progress::start_spinner;
+use mainstay_local_host::terminal::print_line;
 use mainstay_operator_plan::cluster::choose_latest_log;
-use mainstay_restore::terminal::print_line;
 use mainstay_restore::{ConsentArgs, OldData, RestoreRecord, format_old_data};
 
 use super::fleet::{Fleet, name_host};

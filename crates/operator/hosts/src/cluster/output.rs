@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use mainstay_env_os::{create_private_directory, sync_directory_if_supported};
-use tempfile::{NamedTempFile, TempPath};
+use mainstay_env_os::{StagedFile, create_private_directory, sync_directory_if_supported};
 
 /// A directory, and the files that are waiting to be written to it.
 pub(super) struct OutputDir {
@@ -56,15 +55,14 @@ impl OutputDir {
         let describe_failure = |path: &Path| format!("cannot write {}", path.display());
         let mut staged_files = Vec::new();
         for (path, contents) in &pending_files {
-            let temp_path =
-                stage_file(&self.root, contents).with_context(|| describe_failure(path))?;
-            staged_files.push((temp_path, path));
-        }
-
-        for (temp_path, path) in staged_files {
             let dir = path.parent().unwrap_or(&self.root);
             create_private_directory(dir).with_context(|| describe_failure(dir))?;
-            temp_path.persist(path).with_context(|| describe_failure(path))?;
+            let staged_file = StagedFile::write(path, |file| file.write_all(contents.as_bytes()));
+            staged_files.push((staged_file.with_context(|| describe_failure(path))?, path));
+        }
+
+        for (staged_file, path) in staged_files {
+            staged_file.commit().with_context(|| describe_failure(path))?;
         }
         // The files in subdirectories can be generated again, but the CA cannot.
         sync_directory_if_supported(&self.root).with_context(|| describe_failure(&self.root))
@@ -73,15 +71,7 @@ impl OutputDir {
     /// Deletes a file if it exists.
     pub(super) fn remove(&self, name: &str) -> Result<()> {
         let path = self.root.join(name);
-        let result = mainstay_restore::files::none_if_not_found(fs::remove_file(&path));
+        let result = mainstay_local_host::files::none_if_not_found(fs::remove_file(&path));
         result.map(drop).with_context(|| format!("cannot delete {}", path.display()))
     }
-}
-
-fn stage_file(dir: &Path, contents: &str) -> io::Result<TempPath> {
-    create_private_directory(dir)?;
-    let mut file = NamedTempFile::new_in(dir)?;
-    file.write_all(contents.as_bytes())?;
-    file.as_file().sync_all()?;
-    Ok(file.into_temp_path())
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
+use mainstay_local_host::terminal::print_line;
 use mainstay_operator_plan::cluster::{ClusterRefusal, Survivor, choose_survivor};
-use mainstay_restore::terminal::print_line;
 use mainstay_restore::{BackupSource, RestoreProgress, RestoreRecord};
 
 use super::fleet::{Fleet, name_host};

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use mainstay_cli::progress::start_spinner;
+use mainstay_local_host::terminal::print_line;
 use mainstay_operator_plan::cluster::{ClusterStep, ReplacementPlan, plan_abort, plan_replacement};
-use mainstay_restore::terminal::print_line;
 use mainstay_restore::{
     ArchivePoint, Backup, BackupSource, DataFacts, RestoreIntent, RestoreObservation,
     RestoreProgress, RestoreRecord, RestoreTarget, StagedMember, WayBack, format_facts,

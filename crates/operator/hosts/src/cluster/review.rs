@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use mainstay_local_host::terminal::print_line;
 use mainstay_operator_plan::cluster::{ClusterStep, HostAction};
-use mainstay_restore::terminal::print_line;
 use mainstay_restore::{Risk, format_facts};
 
 use super::fleet::Fleet;

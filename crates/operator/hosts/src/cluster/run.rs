@@ -2,16 +2,16 @@
 //!
 //! A restore or recovery has its own control, which `restore.rs` connects to the steps here.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use mainstay_cli::args::parse_duration_flag;
 use mainstay_cli::progress::start_spinner;
+use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::wait::poll_until;
 use mainstay_operator_plan::cluster::{
     ClusterRefusal, ClusterStep, ClusterSurvey, HostAction, plan_apply, plan_reset,
 };
-use mainstay_restore::process::POLL_INTERVAL;
-use mainstay_restore::terminal::{print_line, quote};
 use mainstay_restore::{
     ConsentArgs, EarlierRecord, RestoreProgress, RestoreRecord, new_old_data_name,
 };
@@ -288,16 +288,12 @@ impl ClusterRun<'_> {
 
     pub(super) fn survey_after_election(&mut self) -> Result<ClusterSurvey> {
         let _spinner = start_spinner("Checking the members");
-        let start = Instant::now();
-        loop {
-            let survey = self.executor.fleet.survey()?;
+        let is_settled = |survey: &ClusterSurvey| {
             let may_elect =
                 survey.hosts.iter().any(|host| host.is_running && host.member.is_some());
-            if survey.witness().is_some() || !may_elect || start.elapsed() > ELECTION_TIMEOUT {
-                return Ok(survey);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            survey.witness().is_some() || !may_elect
+        };
+        poll_until(ELECTION_TIMEOUT, || self.executor.fleet.survey(), is_settled)
     }
 
     pub(super) fn print_plan(&self, plan: &[ClusterStep]) {

@@ -13,8 +13,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_restore::crash;
-use mainstay_restore::process::{DATA_TIMEOUT_FACTOR, retry};
+use mainstay_local_host::crash;
+use mainstay_local_host::wait::{DATA_TIMEOUT_FACTOR, retry};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 

@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use mainstay_cli::progress::start_spinner;
+use mainstay_local_host::terminal::print_line;
+use mainstay_local_host::wait::{POLL_INTERVAL, poll_until};
 use mainstay_operator_plan::RolloutObstacle;
 use mainstay_operator_plan::cluster::{ClusterStep, ClusterSurvey, HostAction, check_step};
-use mainstay_restore::process::POLL_INTERVAL;
-use mainstay_restore::terminal::print_line;
 use mainstay_restore::{
     BackupSource, ConsentArgs, MemberDir, RestoreRecord, StagedMember, check_members_stopped,
     check_space,
@@ -38,6 +38,16 @@ enum AwaitedState {
     Serving,
     /// The empty host has joined and is serving.
     Joined,
+}
+
+/// How far a member that was started has come toward an [`AwaitedState`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartProgress {
+    Pending,
+    Complete,
+    Exited,
+    /// The supervisor does not start the member with the data that it has.
+    CannotRun,
 }
 
 /// The change that a step is part of.
@@ -257,17 +267,14 @@ impl<'a> StepExecutor<'a> {
         start: Instant,
         on_wait: impl Fn(&RolloutObstacle),
     ) -> Result<ClusterSurvey> {
-        loop {
-            let survey = self.fleet.survey()?;
-            match check_step(&survey, step) {
-                Ok(()) => return Ok(survey),
-                Err(obstacle) if start.elapsed() > self.fleet.timeout => {
-                    bail!("the cluster cannot spare this member, because {obstacle}")
-                }
-                Err(obstacle) => on_wait(&obstacle),
-            }
-            std::thread::sleep(POLL_INTERVAL);
+        let timeout = self.fleet.timeout.saturating_sub(start.elapsed());
+        let is_safe =
+            |survey: &ClusterSurvey| check_step(survey, step).inspect_err(&on_wait).is_ok();
+        let survey = poll_until(timeout, || self.fleet.survey(), is_safe)?;
+        if let Err(obstacle) = check_step(&survey, step) {
+            bail!("the cluster cannot spare this member, because {obstacle}");
         }
+        Ok(survey)
     }
 
     fn change(&mut self, name: &str, change: HostChange) -> Result<()> {
@@ -319,43 +326,55 @@ impl<'a> StepExecutor<'a> {
     }
 
     fn await_member(&mut self, name: &str, state: AwaitedState) -> Result<()> {
-        let start = Instant::now();
         let timeout = self.fleet.timeout;
         let mut first_pid = None;
-        let problem = loop {
-            let is_serving = self.fleet.survey()?.is_serving(name);
-            let report = &self.fleet.host(name)?.report;
-            let process = report.supervisor.as_ref();
-            let Some(process) =
-                process.filter(|process| *first_pid.get_or_insert(process.pid) == process.pid)
-            else {
-                break "the member has exited".to_owned();
-            };
-            let is_responding = process.is_waiting
-                || report.member.as_ref().is_some_and(|member| member.members.is_some());
-
-            match state {
-                _ if is_serving => return Ok(()),
-                AwaitedState::Responding if is_responding => return Ok(()),
-                _ if start.elapsed() > timeout => {
-                    break format!("the member is not ready after {timeout:?} (--timeout)");
-                }
-                AwaitedState::Serving if process.is_waiting => {
-                    break format!(
-                        "the member cannot run. To give up its data, pass --replace {name}"
-                    );
-                }
-                // A request lapses if the supervisor finds no quorum, so it is repeated.
-                AwaitedState::Joined if process.is_waiting => {
-                    self.change(name, HostChange::RequestJoin)?;
-                }
-                _ => {}
+        let observe = || self.observe_start(name, state, &mut first_pid);
+        let progress =
+            poll_until(timeout, observe, |progress| *progress != StartProgress::Pending)?;
+        let problem = match progress {
+            StartProgress::Complete => return Ok(()),
+            StartProgress::Pending => {
+                format!("the member is not ready after {timeout:?} (--timeout)")
             }
-            std::thread::sleep(POLL_INTERVAL);
+            StartProgress::Exited => "the member has exited".to_owned(),
+            StartProgress::CannotRun => {
+                format!("the member cannot run. To give up its data, pass --replace {name}")
+            }
         };
 
         let journal = self.fleet.host(name)?.agent.call::<String>(&AgentRequest::ReadJournal);
         Err(anyhow!("{problem}. Its log ends with:\n{}", journal.unwrap_or_default()))
+    }
+
+    /// `first_pid` remembers the supervisor's process, so that a restart by systemd counts as an exit.
+    fn observe_start(
+        &mut self,
+        name: &str,
+        state: AwaitedState,
+        first_pid: &mut Option<u32>,
+    ) -> Result<StartProgress> {
+        let is_serving = self.fleet.survey()?.is_serving(name);
+        let report = &self.fleet.host(name)?.report;
+        let process = report.supervisor.as_ref();
+        let Some(process) =
+            process.filter(|process| *first_pid.get_or_insert(process.pid) == process.pid)
+        else {
+            return Ok(StartProgress::Exited);
+        };
+        let is_responding = process.is_waiting
+            || report.member.as_ref().is_some_and(|member| member.members.is_some());
+
+        Ok(match state {
+            _ if is_serving => StartProgress::Complete,
+            AwaitedState::Responding if is_responding => StartProgress::Complete,
+            AwaitedState::Serving if process.is_waiting => StartProgress::CannotRun,
+            // A request lapses if the supervisor finds no quorum, so it is repeated.
+            AwaitedState::Joined if process.is_waiting => {
+                self.change(name, HostChange::RequestJoin)?;
+                StartProgress::Pending
+            }
+            _ => StartProgress::Pending,
+        })
     }
 
     /// Retries, because etcd refuses a removal for five seconds after any member has started.

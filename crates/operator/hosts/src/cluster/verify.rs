@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use mainstay_cli::progress::start_spinner;
+use mainstay_local_host::terminal::print_line;
+use mainstay_local_host::wait::retry;
 use mainstay_proto::etcdserverpb::AlarmType;
-use mainstay_restore::process::retry;
-use mainstay_restore::terminal::print_line;
 
 use super::fleet::{ConnectedHost, Fleet};
 use super::protocol::{AgentRequest, ServingMember};

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use mainstay_archive::{Archive, choose_newest_timeline};
 use mainstay_config::{ArchiveConfig, ClusterState};
 use mainstay_encryption::EncryptionKeys;
-use mainstay_restore::process::tool_command;
+use mainstay_local_host::process::tool_command;
 use mainstay_restore::{
     Backup, BackupSource, MemberDir, MemberSettings, Risk, StageOptions, StagedMember,
     stage_member, try_member,

@@ -14,13 +14,13 @@ use futures_util::future::{FutureExt as _, join_all, select_ok};
 use mainstay_cli::etcdutl::TERMS_PER_EPOCH;
 use mainstay_client::{ClientCredentials, ClientOptions, ConnectError};
 use mainstay_config::{ClusterState, TlsFiles, Url};
+use mainstay_etcd_admin::{EtcdClientPool, EtcdRequestError, find_metric, http_get};
 use mainstay_grpc::errors::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use mainstay_operator_plan::supervisor::{
     ClusterHistory, PeerHostState, SupervisedMember, SupervisorView, VolumeState,
 };
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_restore::MemberDir;
-use mainstay_restore::etcd::{EtcdClientPool, EtcdRequestError, find_metric, http_get};
 use mainstay_startup_files::tls_settings;
 use mainstay_tls::ServerTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

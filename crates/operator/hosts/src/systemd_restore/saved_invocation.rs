@@ -8,7 +8,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use mainstay_restore::files::{none_if_not_found, write_atomically};
+use mainstay_local_host::files::{none_if_not_found, write_atomically};
 use mainstay_restore::{MemberInvocation, MemberSettings, RestoreRecord};
 
 const STATE_DIR: &str = "/var/lib/mainstay-operator";

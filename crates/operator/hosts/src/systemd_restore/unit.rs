@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use mainstay_local_host::process::run_command;
 use mainstay_restore::MemberInvocation;
-use mainstay_restore::process::run_command;
 
 const QUERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Properties that make a path or an address mean something else inside the unit.

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use mainstay_local_host::process::tool_command;
 use mainstay_restore::MemberSettings;
-use mainstay_restore::process::tool_command;
 
 use super::host::RunbookHost;
 use super::restore_plan::read_if_exists;

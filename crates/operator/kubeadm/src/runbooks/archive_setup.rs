@@ -20,10 +20,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use mainstay_cli::progress::start_spinner;
 use mainstay_client::ClientOptions;
+use mainstay_etcd_admin::{find_metric, http_get};
+use mainstay_local_host::process::{block_on, run_to_completion};
+use mainstay_local_host::terminal::print_line;
+use mainstay_local_host::wait::{DATA_TIMEOUT_FACTOR, retry};
 use mainstay_restore::MemberSettings;
-use mainstay_restore::etcd::{find_metric, http_get};
-use mainstay_restore::process::{DATA_TIMEOUT_FACTOR, block_on, retry, run_to_completion};
-use mainstay_restore::terminal::print_line;
 use mainstay_types::number::parse_duration;
 
 use super::KubeadmArchiveArgs;

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
-use mainstay_restore::process::{run_to_completion, tool_command};
-use mainstay_restore::terminal::print_line;
+use mainstay_local_host::process::{run_to_completion, tool_command};
+use mainstay_local_host::terminal::print_line;
 use mainstay_restore::{Risk, SavedBackup, save_backup};
 
 use super::host::{EtcdctlTarget, KUBERNETES_PODS, MANIFESTS_DIR, RESOURCES_DIR, RunbookHost};

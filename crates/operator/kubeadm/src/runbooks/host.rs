@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use mainstay_restore::files::list_dir;
-use mainstay_restore::process::{run_command, tool_command};
+use mainstay_local_host::files::list_dir;
+use mainstay_local_host::process::{run_command, tool_command};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::{files, manifest};

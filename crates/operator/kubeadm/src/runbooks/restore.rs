@@ -16,9 +16,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use mainstay_restore::etcd::LOCAL_ENDPOINT;
-use mainstay_restore::files::{format_now, none_if_not_found, write_atomically};
-use mainstay_restore::terminal::{print, print_line, quote};
+use mainstay_etcd_admin::LOCAL_ENDPOINT;
+use mainstay_local_host::files::{format_now, none_if_not_found, write_atomically};
+use mainstay_local_host::terminal::{print, print_line, quote};
+use mainstay_local_host::wait::poll_until;
 use mainstay_restore::{
     ApiServerKeys, Backup, CurrentData, LocalDeployment, MemberDir, RestoreIntent, RestoreRecord,
     StagingDir, new_old_data_name,
@@ -46,7 +47,6 @@ const CONTAINERS: [&str; 6] = [
     "kube-apiserver",
     "kube-scheduler",
 ];
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Restores a backup, or aborts the unfinished restore.
 pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs) -> Result<()> {
@@ -339,18 +339,12 @@ pub(super) fn poll_until_ok<T>(
     timeout: Duration,
     attempt: impl Fn() -> Result<T>,
 ) -> Result<T> {
-    let start = std::time::Instant::now();
-    let result = loop {
-        if let Err(error) = host.check_not_interrupted() {
-            break Err(error);
-        }
-        match attempt() {
-            Ok(value) => break Ok(value),
-            Err(_) if start.elapsed() < timeout => print("."),
-            Err(error) => break Err(error.context(format!("after {timeout:?}"))),
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    let observe = || {
+        host.check_not_interrupted()?;
+        Ok(attempt().inspect_err(|_| print(".")))
     };
+    let result = poll_until(timeout, observe, Result::is_ok)
+        .and_then(|result| result.with_context(|| format!("after {timeout:?}")));
 
     print_line(if result.is_ok() { "complete" } else { "" });
     result

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_config::{ConfigOutcome, ConfigSources};
 use mainstay_env_os::OsDisk;
-use mainstay_restore::files::{list_dir, none_if_not_found};
-use mainstay_restore::terminal::{print_line, quote};
+use mainstay_local_host::files::{list_dir, none_if_not_found};
+use mainstay_local_host::terminal::{print_line, quote};
 use mainstay_restore::{
     BackupSource, ConsentArgs, EarlierRecord, LocalDeployment as _, LocalRestore, MemberDir,
     MemberInvocation, MemberSettings, RestoreProgress, RestoreRecord, describe_other_directory,

@@ -10,14 +10,14 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_env_os::{OpenDirectory, sync_directory};
+use mainstay_local_host::files::none_if_not_found;
 use mainstay_operator_plan::supervisor::SupervisorRequest;
 use mainstay_restore::BackupSource;
-use mainstay_restore::files::none_if_not_found;
 use serde_json::Value;
 
 use super::system::{
-    UNIT, UNIT_PATH, commit_temp_file, data_dir, list_other_binaries, replace_file, root_client,
-    run_command, run_systemctl, write_temp_file,
+    UNIT, UNIT_PATH, commit_file, data_dir, list_other_binaries, replace_file, root_client,
+    run_command, run_systemctl, stage_file,
 };
 use crate::cluster::binaries::{INSTALL_ROOT, OPERATOR};
 use crate::cluster::protocol::{AgentResponse, CERTIFICATE_FILES, HostChange, HostFiles};
@@ -89,7 +89,7 @@ fn receive_backup(payload: &mut impl Read, len: u64) -> Result<()> {
 
 /// Installs a binary only if it runs here and is this release's. Upstream's have the same names.
 fn install_binary(path: &Path, payload: &mut impl Read, len: u64) -> Result<()> {
-    let temp_path = write_temp_file(path, payload, len, 0o755, None)?;
+    let staged_file = stage_file(path, payload, len, 0o755, None)?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let (args, expected_text) = match &*name {
         OPERATOR => (&["--version"][..], format!(" {VERSION}")),
@@ -98,15 +98,15 @@ fn install_binary(path: &Path, payload: &mut impl Read, len: u64) -> Result<()> 
         _ => (&["archive", "export", "--help"][..], "--to-revision <N>".to_owned()),
     };
 
-    let output = run_command(Command::new(&temp_path).arg0(&*name).args(args).env_clear());
+    let mut command = Command::new(staged_file.temp_path());
+    let output = run_command(command.arg0(&*name).args(args).env_clear());
     if !output.as_ref().is_ok_and(|output| output.contains(&expected_text)) {
-        fs::remove_file(&temp_path)?;
         bail!(
             "{name} on the workstation is not that of Mainstay {VERSION} for this host. Pass the \
              unpacked release tarball as --binaries"
         );
     }
-    commit_temp_file(&temp_path, path)
+    commit_file(staged_file, path)
 }
 
 fn write_files(files: &HostFiles) -> Result<()> {

@@ -2,17 +2,16 @@
 
 use std::fs::{self, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use mainstay_client::ClientOptions;
-use mainstay_env_os::sync_directory;
+use mainstay_env_os::{StagedFile, sync_directory};
+use mainstay_etcd_admin::EtcdClientPool;
 use mainstay_restore::MemberDir;
-use mainstay_restore::etcd::EtcdClientPool;
-use mainstay_restore::files::none_if_not_found;
 
 use crate::cluster::binaries::{DIGEST_LEN, INSTALL_ROOT};
 use crate::cluster::settings::{DATA_DIR, HOST_DIR};
@@ -26,7 +25,7 @@ const NO_TIMEOUT: Duration = Duration::MAX;
 pub(super) fn run_command(command: &mut Command) -> Result<String> {
     // The agent's own standard input carries the requests.
     let command = command.stdin(std::process::Stdio::null());
-    Ok(mainstay_restore::process::run_command(command, NO_TIMEOUT)?.trim().to_owned())
+    Ok(mainstay_local_host::process::run_command(command, NO_TIMEOUT)?.trim().to_owned())
 }
 
 pub(super) fn run_systemctl(args: &[&str]) -> Result<String> {
@@ -41,40 +40,32 @@ pub(super) fn replace_file(
     mode: u32,
     group: Option<u32>,
 ) -> Result<()> {
-    let temp_path = write_temp_file(path, contents, len, mode, group)?;
-    commit_temp_file(&temp_path, path)
+    commit_file(stage_file(path, contents, len, mode, group)?, path)
 }
 
-/// Writes the new contents of `path` next to it. The name is fixed, so that the next attempt replaces
-/// what an interrupted one has left.
-pub(super) fn write_temp_file(
+/// The first half of [`replace_file`], which leaves the old file in place.
+pub(super) fn stage_file(
     path: &Path,
     contents: impl Read,
     len: u64,
     mode: u32,
     group: Option<u32>,
-) -> Result<PathBuf> {
-    let temp_path = path.with_file_name(".upload");
-    let write = || {
-        fs::create_dir_all(path.parent().context("the path has no parent")?)?;
-        none_if_not_found(fs::remove_file(&temp_path))?;
-        let mut file =
-            fs::File::options().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-        ensure!(io::copy(&mut contents.take(len), &mut file)? == len, "the upload is incomplete");
-        fchown(&file, None, group)?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-        Ok(file.sync_all()?)
+) -> Result<StagedFile> {
+    let fill = |file: &mut fs::File| {
+        if io::copy(&mut contents.take(len), file)? != len {
+            return Err(io::Error::other("the upload is incomplete"));
+        }
+        fchown(&*file, None, group)?;
+        file.set_permissions(Permissions::from_mode(mode))
     };
-    if let Err(error) = write() {
-        // The file may have filled the disk.
-        let _ = fs::remove_file(&temp_path);
-        return Err(error.context(format!("cannot write {}", path.display())));
-    }
-    Ok(temp_path)
+    fs::create_dir_all(path.with_file_name(""))
+        .and_then(|()| StagedFile::write(path, fill))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
-pub(super) fn commit_temp_file(temp_path: &Path, path: &Path) -> Result<()> {
-    fs::rename(temp_path, path)
+pub(super) fn commit_file(staged_file: StagedFile, path: &Path) -> Result<()> {
+    staged_file
+        .commit()
         .and_then(|()| sync_directory(path.with_file_name("")))
         .with_context(|| format!("cannot write {}", path.display()))
 }

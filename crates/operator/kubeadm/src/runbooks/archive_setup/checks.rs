@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_cli::progress::start_spinner;
 use mainstay_client::ClientOptions;
+use mainstay_etcd_admin::EtcdClientPool;
+use mainstay_local_host::process::{block_on, run_with_timeout};
 use mainstay_restore::MemberSettings;
-use mainstay_restore::etcd::EtcdClientPool;
-use mainstay_restore::process::{block_on, run_with_timeout};
 
 use super::fetch_metrics;
 use crate::files::HostFiles;

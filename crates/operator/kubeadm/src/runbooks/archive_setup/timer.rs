@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use mainstay_restore::files::none_if_not_found;
-use mainstay_restore::process::{run_command, tool_command};
-use mainstay_restore::terminal::quote;
+use mainstay_local_host::files::none_if_not_found;
+use mainstay_local_host::process::{run_command, tool_command};
+use mainstay_local_host::terminal::quote;
 
 use crate::runbooks::host::{MANIFESTS_DIR, RunbookHost};
 use crate::runbooks::restore::replace_file;

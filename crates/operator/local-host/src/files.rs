@@ -1,11 +1,11 @@
-//! Helpers for files.
+//! Lists, replaces and deletes files in directories that another user may control.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use mainstay_env_os::{OpenDirectory, inherit_owner, sync_directory_if_supported};
+use mainstay_env_os::{OpenDirectory, replace_file, sync_directory_if_supported};
 
 /// Converts a `NotFound` error into `Ok(None)`.
 pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -16,21 +16,14 @@ pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Replaces a file atomically and durably. The temporary name starts with a dot, so that the
-/// kubelet ignores it.
+/// Replaces a file atomically and durably, without following a link that another user has planted.
 pub fn write_atomically(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let directory = OpenDirectory::open(directory)?;
-    let temp_name = format!(".{name}.new");
-    let mut file = directory.create_file(&temp_name)?;
-    inherit_owner(&file);
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(directory.entry(temp_name), directory.entry(name))?;
-    sync_directory_if_supported(directory.path())
+    replace_file(&directory.entry(name), bytes)
 }
 
 /// Durably deletes a file, if it exists.
-pub(crate) fn delete_durably(directory: &Path, name: &str) -> anyhow::Result<()> {
+pub fn delete_durably(directory: &Path, name: &str) -> anyhow::Result<()> {
     let delete = || {
         let directory = OpenDirectory::open(directory)?;
         none_if_not_found(fs::remove_file(directory.entry(name)))?;

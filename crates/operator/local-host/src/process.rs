@@ -1,17 +1,12 @@
-//! Runs programs and waits for conditions, always with a timeout.
+//! Runs programs, always with a timeout, and futures.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-
-/// The interval at which a condition is checked.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// A step that copies a whole database gets this many times the timeout of other steps.
-pub const DATA_TIMEOUT_FACTOR: u32 = 12;
 
 /// Returns a command for the tool `name`. It is the one in the variable of that name in upper case,
 /// such as `ETCDCTL`, or the one next to this binary, or the one in `PATH`.
@@ -60,18 +55,6 @@ pub fn run_with_timeout(command: &mut Command, timeout: Duration) -> Result<Outp
         bail!("{name} has not finished after {timeout:?}");
     };
     output.context(name)
-}
-
-/// Repeats `attempt` until it succeeds. After `timeout`, returns its last error.
-pub fn retry<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        let result = attempt();
-        if result.is_ok() || start.elapsed() >= timeout {
-            return result.with_context(|| format!("timed out after {timeout:?}"));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }
 
 /// Runs a future on a runtime of its own. That closes its connections, for which a member that

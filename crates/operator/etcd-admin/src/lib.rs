@@ -1,4 +1,7 @@
 //! The etcd RPCs that the operator and the supervisor use, with timeouts and cached connections.
+//!
+//! Start reading at [`EtcdClientPool`].
+#![expect(clippy::missing_errors_doc, reason = "every call fails as the request that it sends")]
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -163,7 +166,7 @@ impl EtcdClientPool {
     }
 
     /// Counts the keys and lists the members, as far as this member knows them.
-    pub(crate) async fn read_local_state(
+    pub async fn read_local_state(
         &self,
         endpoint: &str,
     ) -> Result<(pb::RangeResponse, Vec<pb::Member>), EtcdRequestError> {
@@ -186,7 +189,7 @@ impl EtcdClientPool {
     }
 
     /// Returns the value of a key, as far as this member knows it.
-    pub(crate) async fn read_local_value(
+    pub async fn read_local_value(
         &self,
         endpoint: &str,
         key: &'static str,
@@ -341,7 +344,7 @@ impl EtcdClientPool {
     }
 
     /// Like [`EtcdClientPool::scan_prefix`], but as far as this member knows the keys.
-    pub(crate) async fn scan_local_prefix(
+    pub async fn scan_local_prefix(
         &self,
         endpoint: &str,
         prefix: &str,
