@@ -436,10 +436,12 @@ pub const INSIGHT_STRIPES: usize = 8;
 pub const INSIGHT_TABLE_ROWS: usize = 512;
 /// Length to which event messages and keys in traffic reports are truncated (Mainstay).
 pub const INSIGHT_NAME_BYTES_MAX: usize = 256;
-/// Length to which keys in all other reports are truncated (Mainstay).
+/// Length to which prefixes in the report of leases are truncated (Mainstay).
 pub const INSIGHT_KEY_BYTES_MAX: usize = 1_024;
 /// Maximum number of rows in one report (Mainstay).
 pub const INSIGHT_ROWS_MAX: usize = 1_000;
+/// Maximum total length of the keys on a page of a report, unless it has only one (Mainstay).
+pub const INSIGHT_PAGE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of clients tracked by name (Mainstay). Further clients share one name.
 pub const INSIGHT_CLIENTS_MAX: usize = 4_096;
 /// Maximum number of revisions for which the writing client is recorded (Mainstay). This covers two

@@ -1,6 +1,5 @@
 //! Reports built from the key index of a member or a snapshot, without reading the database.
 
-use std::collections::BinaryHeap;
 use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
@@ -8,7 +7,8 @@ use mainstay_mvcc::{KeyIndex, KeySummary};
 use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
 use mainstay_types::KeyRange;
 
-use crate::tally::{PrefixUsageTally, row_limit, row_name};
+use crate::page::{PageSelection, SelectedPage, row_limit};
+use crate::tally::PrefixUsageTally;
 
 /// Maximum number of keys visited per report row. The remaining keys of the row are counted from
 /// the sizes that the index stores per subtree, which is cheaper.
@@ -77,35 +77,21 @@ pub fn report_usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageRe
     }
 }
 
-/// Builds the response to a [`pb::KeysRequest`] from keys that are added in ascending order.
+/// Builds the response to a [`pb::KeysRequest`].
 pub struct KeySelection {
     request: pb::KeysRequest,
-    /// The best matches so far. The worst of them is at the top of the heap.
-    best_matches: BinaryHeap<RankedKey>,
-    match_count: u64,
-}
-
-/// A matching key, ordered by rank and then by position. Lower is better.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RankedKey {
-    rank: i64,
-    /// Position among all matches, which breaks ties in key order.
-    position: u64,
-    key: Bytes,
-    live_bytes: u64,
-    history_bytes: u64,
-    version: i64,
-    mod_revision: i64,
+    page: PageSelection<KeySummary>,
 }
 
 impl KeySelection {
     /// Creates an empty selection for `request`.
     pub fn new(request: pb::KeysRequest) -> KeySelection {
-        KeySelection { request, best_matches: BinaryHeap::new(), match_count: 0 }
+        KeySelection { page: PageSelection::new(request.after.clone(), request.limit), request }
     }
 
-    /// Keeps a key if it matches the request and ranks within its limit.
-    pub fn add(&mut self, key: &[u8], KeySummary { sizes, version, revision }: KeySummary) {
+    /// Counts a key under the prefix if it matches the request, and keeps it if it is on the page.
+    pub fn add(&mut self, key: &[u8], summary: KeySummary) {
+        let KeySummary { sizes, version, revision } = summary;
         // Version 0 marks a deleted key.
         let rank = match (self.request.order(), version) {
             (Order::Deletion, 0) | (Order::Change, _) => -revision,
@@ -123,37 +109,23 @@ impl KeySelection {
             return;
         }
 
-        self.match_count += 1;
-        if self.best_matches.len() == row_limit(self.request.limit) {
-            if self.best_matches.peek().is_some_and(|worst_match| worst_match.rank <= rank) {
-                return;
-            }
-            self.best_matches.pop();
+        let suffix = key.get(self.request.prefix.len()..).unwrap_or_default();
+        if !self.request.top_level || !suffix.contains(&b'/') {
+            self.page.add(rank, key, summary);
         }
-        self.best_matches.push(RankedKey {
-            rank,
-            position: self.match_count,
-            key: row_name(key),
-            live_bytes: sizes.live_bytes,
-            history_bytes: sizes.stored_bytes - sizes.live_bytes,
-            version,
-            mod_revision: revision,
-        });
     }
 
     /// Returns the selected keys in the requested order, with the total number of matches.
     pub fn finish(self) -> pb::KeysResponse {
-        let to_row = |entry: RankedKey| pb::KeyRow {
-            key: entry.key,
-            live_bytes: entry.live_bytes,
-            history_bytes: entry.history_bytes,
-            version: entry.version,
-            mod_revision: entry.mod_revision,
+        let to_row = |key, KeySummary { sizes, version, revision }| pb::KeyRow {
+            key,
+            live_bytes: sizes.live_bytes,
+            history_bytes: sizes.stored_bytes - sizes.live_bytes,
+            version,
+            mod_revision: revision,
         };
-        pb::KeysResponse {
-            rows: self.best_matches.into_sorted_vec().into_iter().map(to_row).collect(),
-            count: self.match_count,
-        }
+        let SelectedPage { rows, count, skipped, next } = self.page.finish(to_row);
+        pb::KeysResponse { rows, count, skipped, next }
     }
 }
 
@@ -177,11 +149,14 @@ pub fn list_key_history(
     // The index keeps older revisions until the compaction reaches this key, so stop after the
     // first revision at or below the compaction point.
     let mut has_reached_compaction = false;
-    let mut retained_revisions = index.revisions(&request.key).take_while(|summary| {
+    let retained_revisions = index.revisions(&request.key).take_while(|summary| {
         let is_retained = !has_reached_compaction;
         has_reached_compaction = summary.revision <= compact_revision;
         is_retained
     });
+
+    let mut requested_revisions = retained_revisions
+        .skip_while(|summary| request.max_revision > 0 && summary.revision > request.max_revision);
 
     let to_proto = |summary: KeySummary| pb::KeyRevision {
         revision: summary.revision,
@@ -189,8 +164,8 @@ pub fn list_key_history(
         is_deletion: summary.version == 0,
     };
     let revisions =
-        retained_revisions.by_ref().take(row_limit(request.limit)).map(to_proto).collect();
-    pb::HistoryResponse { revisions, more: retained_revisions.next().is_some(), compact_revision }
+        requested_revisions.by_ref().take(row_limit(request.limit)).map(to_proto).collect();
+    pb::HistoryResponse { revisions, more: requested_revisions.next().is_some(), compact_revision }
 }
 
 #[cfg(test)]

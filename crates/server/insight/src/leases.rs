@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_lease::LeaseTable;
 use mainstay_proto::mainstaypb as pb;
-use mainstay_types::limits::INSIGHT_ROWS_MAX;
+use mainstay_types::limits::{INSIGHT_KEY_BYTES_MAX, INSIGHT_ROWS_MAX};
 
-use crate::tally::{key_group, row_name};
+use crate::tally::key_group;
 
 /// Builds the response to a [`pb::LeaseGroupsRequest`], one lease at a time.
 #[derive(Default)]
@@ -27,7 +27,10 @@ struct LeaseGroupCounts {
 impl LeaseTally {
     /// Counts a lease with its TTL in seconds and its attached keys.
     pub fn add<'k>(&mut self, ttl: i64, mut keys: impl Iterator<Item = &'k Bytes>) {
-        let group = keys.next().map(|key| row_name(key_group(key)));
+        let group = keys.next().map(|key| {
+            let group = key_group(key);
+            Bytes::copy_from_slice(&group[..group.len().min(INSIGHT_KEY_BYTES_MAX)])
+        });
         let has_keys = group.is_some();
         let key_count = keys.count() as u64 + u64::from(has_keys);
         self.lease_count += 1;

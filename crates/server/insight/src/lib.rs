@@ -20,6 +20,7 @@
 mod activity;
 mod keys;
 mod leases;
+mod page;
 mod period;
 mod settings;
 mod tally;

@@ -1,12 +1,9 @@
-//! Sums key sizes by prefix, keeping only the largest prefixes.
+//! Sums key sizes by prefix, keeping one page of prefixes.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use mainstay_mvcc::KeySizes;
 use mainstay_proto::mainstaypb as pb;
-use mainstay_types::limits::{INSIGHT_KEY_BYTES_MAX, INSIGHT_ROWS_MAX};
+
+use crate::page::{PageSelection, SelectedPage};
 
 /// Returns the group of a key, which is its first two directories. If the second contains a dot,
 /// like the API group of a custom resource, the third is included too. A key with fewer directories
@@ -35,39 +32,27 @@ fn parse_key_group(key: &[u8]) -> (&[u8], bool) {
     (&key[..end], false)
 }
 
-/// Caps a request's row limit at the maximum. A limit of 0 also means the maximum.
-pub(crate) fn row_limit(limit: u32) -> usize {
-    if limit == 0 { INSIGHT_ROWS_MAX } else { (limit as usize).min(INSIGHT_ROWS_MAX) }
-}
-
-/// Copies a key, truncated to the maximum length of a row name.
-pub(crate) fn row_name(key: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&key[..key.len().min(INSIGHT_KEY_BYTES_MAX)])
-}
-
 /// Builds the response to a [`pb::UsageRequest`] from keys that are added in ascending order.
 pub struct PrefixUsageTally {
     request: pb::UsageRequest,
     total: KeySizes,
-    rows: BTreeMap<Bytes, KeySizes>,
+    page: PageSelection<KeySizes>,
     /// Name of the row to which the most recently added key belongs.
     current_row_name: Vec<u8>,
-    /// Sizes accumulated for the current row that have not been moved to `rows` yet.
-    current_sizes: KeySizes,
-    /// Size of the largest row that was dropped.
-    largest_dropped_row_bytes: u64,
+    /// The rows that later keys may add to, by the length of their names, which are prefixes of
+    /// `current_row_name`. The keys of the group `/a/` lie on both sides of the group `/a/b/`.
+    open_rows: Vec<(usize, KeySizes)>,
 }
 
 impl PrefixUsageTally {
     /// Creates an empty tally for `request`.
     pub fn new(request: pb::UsageRequest) -> PrefixUsageTally {
         PrefixUsageTally {
+            page: PageSelection::new(request.after.clone(), request.limit),
             request,
             total: KeySizes::default(),
-            rows: BTreeMap::new(),
             current_row_name: Vec::new(),
-            current_sizes: KeySizes::default(),
-            largest_dropped_row_bytes: 0,
+            open_rows: Vec::new(),
         }
     }
 
@@ -85,55 +70,42 @@ impl PrefixUsageTally {
     pub fn add(&mut self, key: &[u8], sizes: KeySizes) {
         let (name, _) = self.row_for_key(key);
         if name != self.current_row_name {
-            self.flush_current_row();
+            self.close_rows_unless(|open_name| name.starts_with(open_name));
             self.current_row_name.clear();
             self.current_row_name.extend_from_slice(name);
         }
-        self.current_sizes += sizes;
+
+        match self.open_rows.last_mut() {
+            Some((name_len, row_sizes)) if *name_len == name.len() => *row_sizes += sizes,
+            _ => self.open_rows.push((name.len(), sizes)),
+        }
         self.total += sizes;
     }
 
-    fn flush_current_row(&mut self) {
-        let sizes = std::mem::take(&mut self.current_sizes);
-        // Skip rows that are too small to be reported, unless they add to an existing row. That
-        // happens only with key groups, whose keys need not be contiguous.
-        let is_existing_group_row =
-            || self.request.by_group && self.rows.contains_key(&self.current_row_name[..]);
-        if sizes.stored_bytes > self.largest_dropped_row_bytes || is_existing_group_row() {
-            *self.rows.entry(row_name(&self.current_row_name)).or_default() += sizes;
-        }
-
-        if self.rows.len() > 2 * INSIGHT_ROWS_MAX {
-            let mut sorted_rows = self.take_rows_largest_first();
-            let dropped_rows = sorted_rows.split_off(INSIGHT_ROWS_MAX);
-            let (_, largest_dropped_sizes) = &dropped_rows[0];
-            self.largest_dropped_row_bytes = largest_dropped_sizes.stored_bytes;
-            self.rows = sorted_rows.into_iter().collect();
+    /// Moves the innermost open rows to the page, up to the first for which `stays_open` holds.
+    fn close_rows_unless(&mut self, stays_open: impl Fn(&[u8]) -> bool) {
+        while let Some(&(name_len, sizes)) = self.open_rows.last() {
+            let name = &self.current_row_name[..name_len];
+            if stays_open(name) {
+                break;
+            }
+            self.page.add(-sizes.stored_bytes.cast_signed(), name, sizes);
+            self.open_rows.pop();
         }
     }
 
-    fn take_rows_largest_first(&mut self) -> Vec<(Bytes, KeySizes)> {
-        let mut sorted_rows = Vec::from_iter(std::mem::take(&mut self.rows));
-        sorted_rows.sort_by_key(|(_, sizes)| Reverse(sizes.stored_bytes));
-        sorted_rows
-    }
-
-    /// Returns the exact total, and the largest rows.
+    /// Returns the total, and the requested page of rows, largest first.
     pub fn finish(mut self) -> pb::UsageResponse {
-        self.flush_current_row();
+        self.close_rows_unless(|_| false);
 
-        let to_row = |(prefix, sizes): (Bytes, KeySizes)| pb::UsageRow {
+        let to_row = |prefix, sizes: KeySizes| pb::UsageRow {
             prefix,
             keys: sizes.keys,
             live_bytes: sizes.live_bytes,
             history_bytes: sizes.stored_bytes - sizes.live_bytes,
         };
-        let rows = self
-            .take_rows_largest_first()
-            .into_iter()
-            .take(row_limit(self.request.limit))
-            .map(to_row)
-            .collect();
-        pb::UsageResponse { total: Some(to_row((self.request.prefix, self.total))), rows }
+        let SelectedPage { rows, count, skipped, next } = self.page.finish(to_row);
+        let total = Some(to_row(self.request.prefix, self.total));
+        pb::UsageResponse { total, rows, count, skipped, next }
     }
 }

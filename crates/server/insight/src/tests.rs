@@ -1,11 +1,14 @@
 //! Tests for request counting, the activity history, key reports and runtime settings.
 
 use std::assert_matches;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use mainstay_mvcc::KeyIndex;
 use mainstay_proto::Message as _;
 use mainstay_types::Revision;
-use mainstay_types::limits::INSIGHT_PERIOD_BYTES_MAX;
+use mainstay_types::limits::{INSIGHT_PAGE_BYTES_MAX, INSIGHT_PERIOD_BYTES_MAX};
 
 use super::*;
 
@@ -169,7 +172,8 @@ fn build_sample_index() -> KeyIndex {
 fn usage_report_is_exact_and_limited_to_requested_prefix() {
     let index = build_sample_index();
     let query_usage = |prefix: &'static str, by_group| {
-        report_usage(&index, &pb::UsageRequest { prefix: prefix.into(), by_group, limit: 2 })
+        let request = pb::UsageRequest { prefix: prefix.into(), by_group, limit: 2, after: None };
+        report_usage(&index, &request)
     };
     let largest_row = pb::UsageRow {
         prefix: "/r/big/".into(),
@@ -182,6 +186,8 @@ fn usage_report_is_exact_and_limited_to_requested_prefix() {
         assert_eq!(response.rows[0], largest_row);
         assert_eq!(response.total.unwrap().keys, 15_000);
     }
+    assert_eq!(query_usage("", true).count, 5002);
+    assert_eq!(query_usage("/r/", false).count, 10_001);
 
     let groups = query_usage("", true).rows;
     assert_eq!(&*groups[1].prefix, b"/r/");
@@ -198,6 +204,77 @@ fn key_search_by_version_returns_most_written_key_first() {
         ..Default::default()
     };
     assert_eq!(super::find_keys(&index, &request).rows[0].key, "/r/big/0000");
+}
+
+/// Returns an index of keys that are prefixes of each other, share groups and ranks, and are in
+/// part so long that only a few fit on a page. Also returns the size of each key's value.
+fn build_tangled_index(seed: u64) -> (KeyIndex, BTreeMap<Vec<u8>, u64>) {
+    let mut rng = mainstay_types::SplitMix64::new(seed);
+    let mut sizes = BTreeMap::new();
+    for _ in 0..60 {
+        let mut key: Vec<u8> = (0..=rng.below(6)).map(|_| b"//a.b"[rng.index(5)]).collect();
+        if rng.below(8) == 0 {
+            key.resize(INSIGHT_PAGE_BYTES_MAX / 3 * (1 + rng.index(4)), b'x');
+        }
+        sizes.insert(key, 1 + rng.below(3));
+    }
+
+    let mut index = KeyIndex::default();
+    for (revision, (key, size)) in (2..).zip(&sizes) {
+        index.put(key, Revision::new(revision, 0), *size as usize, mainstay_types::LeaseId::NONE);
+    }
+    (index, sizes)
+}
+
+#[test]
+fn pages_of_keys_list_every_whole_key_once_in_order() {
+    for seed in 0..10 {
+        let (index, sizes) = build_tangled_index(seed);
+        let mut expected_keys: Vec<_> = sizes.keys().collect();
+        expected_keys.sort_by_key(|key| Reverse(sizes[*key]));
+
+        let order = pb::keys_request::Order::Size.into();
+        let mut request = pb::KeysRequest { order, limit: 7, ..Default::default() };
+        let mut keys = Vec::new();
+        loop {
+            let page = find_keys(&index, &request);
+            assert_eq!((page.count, page.skipped), (sizes.len() as u64, keys.len() as u64));
+            let page_bytes: usize = page.rows.iter().map(|row| row.key.len()).sum();
+            assert!(page.rows.len() == 1 || page_bytes <= INSIGHT_PAGE_BYTES_MAX, "seed {seed}");
+
+            keys.extend(page.rows.into_iter().map(|row| row.key));
+            request.after = page.next;
+            if request.after.is_none() {
+                break;
+            }
+        }
+        assert!(keys == expected_keys, "seed {seed}");
+    }
+}
+
+#[test]
+fn pages_of_usage_list_every_key_group_once_with_its_whole_size() {
+    for seed in 0..10 {
+        let (index, sizes) = build_tangled_index(seed);
+        let mut expected_sizes = BTreeMap::<Bytes, u64>::new();
+        for (key, size) in &sizes {
+            *expected_sizes.entry(Bytes::copy_from_slice(key_group(key))).or_default() += size;
+        }
+
+        let mut request = pb::UsageRequest { by_group: true, limit: 3, ..Default::default() };
+        let mut rows = Vec::new();
+        loop {
+            let page = report_usage(&index, &request);
+            assert_eq!(page.count, expected_sizes.len() as u64, "seed {seed}");
+            rows.extend(page.rows.into_iter().map(|row| (row.prefix, row.live_bytes)));
+            request.after = page.next;
+            if request.after.is_none() {
+                break;
+            }
+        }
+        rows.sort();
+        assert_eq!(rows, Vec::from_iter(expected_sizes), "seed {seed}");
+    }
 }
 
 #[test]

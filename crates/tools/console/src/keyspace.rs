@@ -184,6 +184,7 @@ pub(crate) async fn key_list_page(source: &ReportSource, query: &PageQuery) -> R
         order: order.into(),
         contains: query.get("contains"),
         limit: TABLE_ROWS_MAX as u32,
+        ..Default::default()
     };
     let report = storage::keys_report(source, request).await?;
 

@@ -77,7 +77,11 @@ impl DecodedKeyHistory {
         should_reveal: bool,
     ) -> Result<DecodedKeyHistory, Error> {
         let revision_list = source
-            .list_revisions(pb::HistoryRequest { key: key.clone(), limit: limit as u32 + 1 })
+            .list_revisions(pb::HistoryRequest {
+                key: key.clone(),
+                limit: limit as u32 + 1,
+                max_revision: 0,
+            })
             .await?;
 
         let mut revisions = Vec::<DecodedRevision>::new();

@@ -69,7 +69,11 @@ impl StorageUsage {
     /// Fails if the member does not respond or denies access to any part of the prefix.
     pub async fn fetch(source: &ReportSource, prefix: Bytes) -> Result<StorageUsage, Error> {
         let usage = source
-            .fetch_usage(pb::UsageRequest { by_group: prefix.is_empty(), prefix, limit: 0 })
+            .fetch_usage(pb::UsageRequest {
+                by_group: prefix.is_empty(),
+                prefix,
+                ..Default::default()
+            })
             .await?;
         let has_history = !source.is_upstream();
         let span = ReportSpan { event_seconds: 0, ..ReportSpan::ending_now(3600, 12) };
