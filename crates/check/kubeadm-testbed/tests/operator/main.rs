@@ -3,8 +3,8 @@
 //! The tests use only the runbooks' `kubectl` commands, `etcdctl`, and the hosts' files. Meanwhile,
 //! clients write Secrets and read them back from every API server.
 //!
-//! Each test runs several scenarios on one cluster, because startup is slow. The scenarios are
-//! numbered as in `docs/kubernetes/operator.md`. `bash .ci/test operator` runs all tests.
+//! Each test runs several scenarios on one cluster, because startup is slow.
+//! `bash .ci/test operator` runs all tests.
 //!
 //! The scripts in `.ci` and the documents select tests by module name or by the first words of the
 //! test name, such as `one_host` and `helm_chart`, so those names must stay unique.
