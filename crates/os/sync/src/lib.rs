@@ -4,7 +4,11 @@
 //! `primitives`, which this crate's tests replace with loom's. The tests therefore explore the
 //! schedules and memory orderings of the code that is shipped.
 //!
-//! Start with [`queue`]. docs/design/writes.md lists all protocols between threads.
+//! The checks use up to three threads and three preemptions, or five with `MAINSTAY_SOAK=1`. They
+//! replace Raft and the keys with counters, and trust the libraries. Loom models stale loads, but
+//! not every reordering that arm64 allows.
+//!
+//! Start with [`queue`]. docs/design/writes.md says when a protocol belongs here.
 
 mod combining_lock;
 mod mailbox;

@@ -2,8 +2,7 @@
 //! must fail. To show that the attacks work, they also run against Debian's etcd 3.5.16, where
 //! they must find its known vulnerabilities.
 //!
-//! The groups are numbered as in the project's list of faults (section 4). Attacks that need
-//! access to internals are separate tests, listed in docs/development/attacks.md.
+//! `attacks.md` lists the groups, and the separate tests that need access to internals.
 //! `MAINSTAY_GROUPS=7,12` selects the groups to run against upstream.
 
 mod client;
