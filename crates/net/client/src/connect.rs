@@ -9,11 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Limited};
+use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use mainstay_certificates::{
     AcceptAnyServer, CaPool, ServerVerifier, certified_key, read_certificates, read_private_key,
+    read_trusted_certificates,
 };
+use mainstay_dial::http::{ByteStream, send_once};
 use mainstay_dial::{HttpProxy, TcpDialer, deadline_after};
 use mainstay_types::url::split_authority;
 use rustls::ClientConfig;
@@ -21,7 +23,6 @@ use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::aws_lc_rs;
 use rustls_pki_types::{CertificateDer, ServerName};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -210,13 +211,13 @@ struct PendingDial {
 
 type OneShotConnectFuture = Pin<
     Box<
-        dyn Future<Output = Result<TokioIo<SettingsDetector<Box<dyn DialedSocket>>>, CallError>>
+        dyn Future<Output = Result<TokioIo<SettingsDetector<Box<dyn ByteStream>>>, CallError>>
             + Send,
     >,
 >;
 
 impl tower_service::Service<Uri> for OneShotConnector {
-    type Response = TokioIo<SettingsDetector<Box<dyn DialedSocket>>>;
+    type Response = TokioIo<SettingsDetector<Box<dyn ByteStream>>>;
     type Error = CallError;
     type Future = OneShotConnectFuture;
 
@@ -249,26 +250,16 @@ pub async fn http_get(
         Connector::new(endpoint, options, b"http/1.1").map_err(std::io::Error::other)?;
     let host = connector.target.authority();
     let socket = connector.open(deadline_after(options.dial_timeout)).await?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await;
-    let (mut sender, connection) = handshake.map_err(std::io::Error::other)?;
-
     let request = hyper::Request::get(path)
         .header(hyper::header::HOST, host.as_bytes())
-        .body(String::new())
+        .body(Bytes::new())
         .map_err(std::io::Error::other)?;
 
-    // The `connection` future completes once `fetch_body` drops `sender`.
-    let fetch_body = async move {
-        let response = sender.send_request(request).await.map_err(std::io::Error::other)?;
-        if response.status() != hyper::StatusCode::OK {
-            return Err(std::io::Error::other(response.status().to_string()));
-        }
-        let body = Limited::new(response.into_body(), options.receive_bytes_max);
-        let body_bytes = body.collect().await.map_err(std::io::Error::other)?.to_bytes();
-        Ok(String::from_utf8_lossy(&body_bytes).into_owned())
-    };
-    let (result, _) = tokio::join!(fetch_body, connection);
-    result
+    let response = send_once(socket, request, options.receive_bytes_max).await?;
+    if response.status() != hyper::StatusCode::OK {
+        return Err(std::io::Error::other(response.status().to_string()));
+    }
+    Ok(String::from_utf8_lossy(response.body()).into_owned())
 }
 
 /// Connects to an endpoint and completes the TLS handshake, but sends no request.
@@ -304,7 +295,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if the endpoint is unreachable or the server's certificate cannot be verified.
-    pub async fn dial(&self, deadline: Instant) -> std::io::Result<Box<dyn DialedSocket>> {
+    pub async fn dial(&self, deadline: Instant) -> std::io::Result<Box<dyn ByteStream>> {
         self.0.clone().open(deadline).await
     }
 }
@@ -394,7 +385,7 @@ fn load_ca_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Con
     static CA_CACHE: Mutex<BTreeMap<PathBuf, Vec<CertificateDer<'static>>>> =
         Mutex::new(BTreeMap::new());
 
-    let result = load_certificates(path);
+    let result = read_trusted_certificates(path).map_err(|error| file_error(path, &error));
     let mut cache = CA_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     match result {
         Ok(ca_certificates) => {
@@ -430,15 +421,11 @@ struct Connector {
     dial_timeout: Duration,
 }
 
-/// A connected socket, with or without TLS.
-pub trait DialedSocket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> DialedSocket for T {}
-
 type ConnectFuture =
-    Pin<Box<dyn Future<Output = std::io::Result<TokioIo<Box<dyn DialedSocket>>>> + Send>>;
+    Pin<Box<dyn Future<Output = std::io::Result<TokioIo<Box<dyn ByteStream>>>> + Send>>;
 
 impl tower_service::Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn DialedSocket>>;
+    type Response = TokioIo<Box<dyn ByteStream>>;
     type Error = std::io::Error;
     type Future = ConnectFuture;
 
@@ -486,7 +473,7 @@ impl Connector {
     }
 
     /// Connects and completes the TLS handshake.
-    async fn open(self, deadline: Instant) -> std::io::Result<Box<dyn DialedSocket>> {
+    async fn open(self, deadline: Instant) -> std::io::Result<Box<dyn ByteStream>> {
         let server_name = &self.server_name;
         let dialer = TcpDialer::default();
         let socket = match (&self.target.address, &self.proxy) {
@@ -505,11 +492,11 @@ impl Connector {
     }
 }
 
-async fn tls_handshake<S: DialedSocket + 'static>(
+async fn tls_handshake<S: ByteStream + 'static>(
     socket: S,
     host: &str,
     tls: Option<TlsSettings>,
-) -> std::io::Result<Box<dyn DialedSocket>> {
+) -> std::io::Result<Box<dyn ByteStream>> {
     let Some(TlsSettings { config, cert_file }) = tls else { return Ok(Box::new(socket)) };
 
     // Certificates list IPv6 addresses without the zone suffix.

@@ -50,7 +50,7 @@ use stubs::{v3electionpb::election_client::ElectionClient, v3lockpb::lock_client
 
 pub use client_transport::ClientTransport;
 pub use cluster::is_transient;
-pub use connect::{ConnectError, DialedSocket, Dialer, http_get, probe_endpoint};
+pub use connect::{ConnectError, Dialer, http_get, probe_endpoint};
 pub use login::ClientCredentials;
 
 use client_transport::TransportKind;

@@ -1,8 +1,9 @@
 //! DNS client for SRV and PTR records (RFC 1035, RFC 2782).
 //!
 //! The system resolver offers no SRV lookup without unsafe code, and its reverse lookup returns
-//! only one name. The `domain` crate encodes and parses the messages. This module queries servers
-//! in the same order as Go's resolver, and uses the same error messages.
+//! only one name. The `domain` crate encodes and parses the messages. This module queries one server
+//! after the other, each with a timeout of its own, as Go's resolver does and the libraries' do not
+//! (docs/development/dependencies.md).
 
 mod conf;
 mod message;

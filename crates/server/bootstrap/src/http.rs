@@ -1,22 +1,19 @@
-//! Minimal HTTP/1.1 client for querying peers and the v2 discovery service. Opens a new connection
-//! for every request.
+//! Requests to peers and to the v2 discovery service. Each has a connection of its own.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, LOCATION, PROXY_AUTHORIZATION};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, LOCATION};
 use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use mainstay_certificates::with_handshake_reason;
 use mainstay_config::Url;
+use mainstay_dial::http::{ByteStream, address_to_proxy, send_once};
 use mainstay_dial::{TcpDialer, deadline_after};
 use mainstay_types::limits::BOOTSTRAP_RESPONSE_BYTES_MAX;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -132,18 +129,12 @@ pub(crate) enum HttpError {
     /// The response timed out.
     #[error("context deadline exceeded")]
     Timeout,
-    /// The connection failed.
+    /// The connection failed, or the response is invalid or too long.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The response is not valid HTTP.
-    #[error("{0}")]
-    Http(#[from] hyper::Error),
     /// The request cannot be encoded.
     #[error("{0}")]
     Request(#[from] hyper::http::Error),
-    /// The response's body is incomplete or too long.
-    #[error("reading the answer: {0}")]
-    Body(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// HTTP client that supports TLS, proxies and Unix sockets.
@@ -160,9 +151,6 @@ pub(crate) struct HttpClient {
     /// Whether to take the proxy from environment variables instead of `proxy`.
     pub(crate) uses_proxy_variables: bool,
 }
-
-pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 impl HttpClient {
     /// Sends one request on a new connection.
@@ -191,45 +179,22 @@ impl HttpClient {
         let deadline = deadline_after(self.dial_timeout);
         let connect_future = self.connect(target, proxy.as_ref(), deadline);
         let stream = timeout_at(deadline, connect_future).await.map_err(to_timeout_error)??;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
 
-        // Without TLS there is no tunnel: the proxy forwards the request, and needs the full URL.
-        let forwarding_proxy = proxy.as_ref().filter(|_| !target.uses_tls);
-        let uri = match forwarding_proxy {
-            Some(_) => format!("http://{}{}", target.authority, request.path),
-            None => request.path,
-        };
         let mut builder = Request::builder()
             .method(request.method)
-            .uri(uri)
+            .uri(request.path)
             .header(HOST, target.authority.as_bytes());
-        if let Some(value) = forwarding_proxy.and_then(|proxy| proxy.authorization.as_ref()) {
-            builder = builder.header(PROXY_AUTHORIZATION, value);
-        }
         if request.form.is_some() {
             builder = builder.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         }
-        let body = Bytes::from(request.form.unwrap_or_default());
-        let request = builder.body(Full::new(body))?;
-
-        let response_future = async {
-            let (parts, body) = sender.send_request(request).await?.into_parts();
-            let limited_body = Limited::new(body, BOOTSTRAP_RESPONSE_BYTES_MAX);
-            let body = limited_body.collect().await.map_err(HttpError::Body)?.to_bytes();
-            Ok(HttpResponse { status: parts.status, headers: parts.headers, body })
-        };
-
-        // The connection makes progress only while it is polled.
-        let mut connection = std::pin::pin!(connection);
-        let mut response_future = std::pin::pin!(response_future);
-        tokio::select! {
-            response = &mut response_future => response,
-            result = &mut connection => {
-                result?;
-                response_future.await
-            }
+        let mut request = builder.body(Bytes::from(request.form.unwrap_or_default()))?;
+        if let Some(proxy) = proxy.filter(|_| !target.uses_tls) {
+            address_to_proxy(&mut request, &target.authority, proxy.authorization.as_deref());
         }
+
+        let response = send_once(stream, request, BOOTSTRAP_RESPONSE_BYTES_MAX).await?;
+        let (head, body) = response.into_parts();
+        Ok(HttpResponse { status: head.status, headers: head.headers, body })
     }
 
     fn proxy_for(&self, target: &HttpTarget) -> Result<Option<ProxyEndpoint>, HttpError> {

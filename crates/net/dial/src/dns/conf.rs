@@ -1,9 +1,10 @@
-//! Parser for the parts of `resolv.conf` that Go's resolver uses.
+//! The settings of `resolv.conf` that Go's resolver uses, and the names that they make it query.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use mainstay_types::limits::{DNS_SEARCH_MAX, DNS_SERVERS_MAX};
+use resolv_conf::ScopedIp;
 
 /// Name servers, search list and limits of a resolver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,56 +22,22 @@ pub(super) struct ResolvConf {
 }
 
 impl ResolvConf {
-    /// Parses the contents of `resolv.conf`. Unknown options are ignored.
+    /// Parses the contents of `resolv.conf`. Invalid lines and unknown options are ignored.
     pub(super) fn parse(text: &str) -> ResolvConf {
-        let mut conf = ResolvConf {
-            servers: Vec::new(),
-            search: Vec::new(),
-            ndots: 1,
-            timeout: Duration::from_secs(5),
-            attempts: 2,
-        };
+        let (mut config, _) = resolv_conf::Config::parse_with_errors(text.as_bytes());
+        // Queries do not carry a zone, without which such a server cannot be reached.
+        config.nameservers.retain(|address| !matches!(address, ScopedIp::V6(_, Some(_))));
 
-        for line in text.lines().filter(|line| !line.starts_with([';', '#'])) {
-            let mut words = line.split_whitespace();
-            match words.next() {
-                Some("nameserver") => conf.add_server(words.next()),
-                Some("domain") => conf.search = words.take(1).map(with_trailing_dot).collect(),
-                Some("search") => {
-                    conf.search = words.take(DNS_SEARCH_MAX).map(with_trailing_dot).collect()
-                }
-                Some("options") => {
-                    for option in words {
-                        conf.apply_option(option);
-                    }
-                }
-                _ => {}
-            }
-        }
-
-        if conf.servers.is_empty() {
-            conf.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
-        }
-        conf
-    }
-
-    fn add_server(&mut self, address_text: Option<&str>) {
-        if let Some(address) =
-            address_text.and_then(|address_text| address_text.parse::<IpAddr>().ok())
-            && self.servers.len() < DNS_SERVERS_MAX
-        {
-            self.servers.push((address, DNS_PORT).into());
-        }
-    }
-
-    fn apply_option(&mut self, option: &str) {
-        let Some((name, value)) = option.split_once(':') else { return };
-        let Ok(value) = value.parse::<u32>() else { return };
-        match name {
-            "ndots" => self.ndots = value.min(15) as usize,
-            "timeout" => self.timeout = Duration::from_secs(u64::from(value.clamp(1, 30))),
-            "attempts" => self.attempts = value.clamp(1, 5),
-            _ => {}
+        let addresses = config.get_nameservers_or_local().into_iter();
+        let servers = addresses.map(|address| SocketAddr::new(address.into(), DNS_PORT));
+        // systemd-resolved writes `search .`, which adds nothing to a name.
+        let suffixes = config.get_last_search_or_domain().filter(|suffix| *suffix != ".");
+        ResolvConf {
+            servers: servers.take(DNS_SERVERS_MAX).collect(),
+            search: suffixes.take(DNS_SEARCH_MAX).map(|name| with_trailing_dot(name)).collect(),
+            ndots: config.ndots.min(15) as usize,
+            timeout: Duration::from_secs(config.timeout.clamp(1, 30).into()),
+            attempts: config.attempts.clamp(1, 5),
         }
     }
 
@@ -118,7 +85,9 @@ mod tests {
         );
         assert_eq!(conf.qualified_names("x."), ["x."]);
 
-        assert_eq!(ResolvConf::parse("").servers, ["127.0.0.1:53".parse().unwrap()]);
+        let local_servers = ["127.0.0.1:53".parse().unwrap(), "[::1]:53".parse().unwrap()];
+        assert_eq!(ResolvConf::parse("").servers, local_servers);
+        assert_eq!(ResolvConf::parse("search .").qualified_names("x"), ["x."]);
         assert_eq!(ResolvConf::parse("search a\ndomain b").search, ["b."]);
     }
 }

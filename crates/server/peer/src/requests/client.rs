@@ -8,12 +8,12 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::PROXY_AUTHORIZATION;
 use http::{Method, Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use mainstay_dial::http::{ByteStream, address_to_proxy, read_body};
 use mainstay_dial::{HttpProxy, TcpDialer, deadline_after, parse_host_and_port};
 use mainstay_env_os::threads;
 use mainstay_tls::{ClientTls, RevocationGuard, TlsReloadThread, run_until_revoked};
@@ -21,7 +21,6 @@ use mainstay_types::limits::{PEER_DIALS_MAX, PEER_RESPONSE_BYTES_MAX};
 use mainstay_types::url::{SocketAddress, UrlOrigin};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
@@ -95,10 +94,6 @@ pub(crate) struct Dialer {
     local_addr: Option<IpAddr>,
 }
 
-/// A plain or TLS-wrapped socket.
-trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncSocket for T {}
-
 impl Dialer {
     pub(crate) fn new(tls: Option<ClientTls>, options: &PeerTransportOptions) -> Dialer {
         let PeerTransportOptions { dial_timeout: timeout, write_timeout, local_addr, .. } =
@@ -160,13 +155,13 @@ impl Dialer {
         &self,
         origin: &UrlOrigin,
         proxy: Option<&HttpProxy>,
-    ) -> io::Result<(Box<dyn AsyncSocket>, Option<RevocationGuard>)> {
+    ) -> io::Result<(Box<dyn ByteStream>, Option<RevocationGuard>)> {
         let add_dial_context = |error: io::Error| {
             let host = origin.host();
             io::Error::new(error.kind(), format!("dial {host}: {error}"))
         };
 
-        let socket: Box<dyn AsyncSocket> = match &origin.addr {
+        let socket: Box<dyn ByteStream> = match &origin.addr {
             SocketAddress::Tcp(_) => Box::new(self.connect_tcp(origin, proxy).await?),
             SocketAddress::Unix(path) => {
                 Box::new(UnixStream::connect(path).await.map_err(add_dial_context)?)
@@ -229,14 +224,8 @@ impl Drop for AbortOnDrop {
 impl Connection {
     /// Adds the absolute URL and proxy credentials if the request goes through a forwarding proxy.
     fn prepare_for_proxy(&self, mut request: Request<RequestBody>) -> Request<RequestBody> {
-        let Some((proxy, origin)) = &self.forwarding_proxy else { return request };
-
-        // An invalid URL or credential is left out, so the proxy will reject the request.
-        if let Ok(url) = format!("{origin}{}", request.uri()).parse() {
-            *request.uri_mut() = url;
-        }
-        if let Some(Ok(value)) = proxy.authorization.as_deref().map(str::parse) {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, value);
+        if let Some((proxy, origin)) = &self.forwarding_proxy {
+            address_to_proxy(&mut request, origin.host(), proxy.authorization.as_deref());
         }
         request
     }
@@ -407,12 +396,8 @@ where
     B: http_body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    use http_body_util::BodyExt as _;
-
-    let status = response.status().as_u16();
-    let limited_body = http_body_util::Limited::new(response.into_body(), PEER_RESPONSE_BYTES_MAX);
-    let body = limited_body.collect().await.map_err(io::Error::other)?.to_bytes();
-    Ok(FullResponse { status, body })
+    let response = read_body(response, PEER_RESPONSE_BYTES_MAX).await?;
+    Ok(FullResponse { status: response.status().as_u16(), body: response.into_body() })
 }
 
 /// Converts a hyper error into an I/O error whose message includes the cause.
