@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use procfs::{FromBufRead as _, ProcessCGroups};
 
 /// The cgroup mount point used by systemd and all container runtimes.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
@@ -131,6 +132,7 @@ fn parse_stat_value(stat: &str, key: &str) -> Option<u64> {
     stat.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse().ok())
 }
 
+/// procfs rejects the file of gVisor, which lacks some of Linux's other lines.
 fn parse_mem_total(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
@@ -142,22 +144,18 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
 /// The search walks up to the root, so it finds that limit too.
 fn cgroup_limit(cgroups: &str, read_file: impl Fn(&Path) -> Option<String>) -> Option<Limit> {
     let mut limits = Vec::new();
-    for line in cgroups.lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let controllers = fields.next()?;
-        let group = fields.next()?.trim_start_matches('/');
-        let (mount, files) = match controllers {
+    for cgroup in ProcessCGroups::from_buf_read(cgroups.as_bytes()).ok()? {
+        let files = match cgroup.controllers.as_slice() {
             // The cgroup v2 line lists no controllers.
-            "" => ("", ["memory.max", "memory.high"].as_slice()),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                (controllers, ["memory.limit_in_bytes"].as_slice())
-            }
+            [] => ["memory.max", "memory.high"].as_slice(),
+            names if names.iter().any(|name| name == "memory") => &["memory.limit_in_bytes"],
             _ => continue,
         };
+        let mount = Path::new(CGROUP_ROOT).join(cgroup.controllers.join(","));
 
         let mut own_cgroup = None;
-        for group in Path::new(group).ancestors() {
-            let directory = Path::new(CGROUP_ROOT).join(mount).join(group);
+        for group in Path::new(cgroup.pathname.trim_start_matches('/')).ancestors() {
+            let directory = mount.join(group);
             let contents: Vec<String> =
                 files.iter().filter_map(|file| read_file(&directory.join(file))).collect();
             if own_cgroup.is_none() && !contents.is_empty() {

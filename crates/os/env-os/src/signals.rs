@@ -11,6 +11,7 @@ use nix::libc::{
 };
 use nix::sys::signal::{SigSet, Signal};
 use parking_lot::Mutex;
+use procfs::process::Process;
 use signal_hook::flag::{register, register_conditional_shutdown, register_usize};
 use signal_hook::{SigId, low_level};
 use tokio::signal::unix::{self, SignalKind};
@@ -101,12 +102,10 @@ pub(crate) fn start_fatal_signal_thread(before_exit: fn()) -> io::Result<()> {
 
 /// Returns whether the process ignores `signal`, as it does `HUP` under `nohup`.
 fn is_ignored(signal: i32) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask_text = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    match mask_text.and_then(|text| u128::from_str_radix(text.trim(), 16).ok()) {
-        Some(mask) => mask & (1 << (signal - 1)) != 0,
+    match Process::myself().and_then(|process| process.status()) {
+        Ok(status) => status.sigign & (1 << (signal - 1)) != 0,
         // Without `/proc`, leave `HUP` alone, unless PID 1 has a handler for it anyway.
-        None => signal == SIGHUP && std::process::id() != 1,
+        Err(_) => signal == SIGHUP && std::process::id() != 1,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use procfs::process::Process;
 use rustix::process::{Resource, getrlimit};
 
 use crate::table::{MetricSample, MetricsTable, Type};
@@ -75,38 +76,23 @@ pub fn resident_bytes() -> u64 {
 
 /// Reads the statistics of this process. Returns `None` on systems without `/proc`.
 fn read_stats() -> Option<ProcessStats> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
-
-    // The command name is in parentheses and may contain spaces.
-    let (_, stat_tail) = stat.rsplit_once(')')?;
-    let fields: Vec<&str> = stat_tail.split_whitespace().collect();
-    // Fields are numbered as in proc(5), where field 3 is the first one after the command name.
-    let parse_field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    let user_ticks = parse_field(14)?;
-    let system_ticks = parse_field(15)?;
-    let start_ticks = parse_field(22)?;
-    let virtual_bytes = parse_field(23)?;
-    let resident_pages = parse_field(24)?;
+    let stat = Process::myself().ok()?.stat().ok()?;
+    let boot_seconds = procfs::boot_time_secs().ok()? as f64;
+    let ticks_per_second = procfs::ticks_per_second() as f64;
 
     let traffic = read_network_traffic().unwrap_or_default();
     let address_space_limit = getrlimit(Resource::As).current;
     Some(ProcessStats {
-        cpu_seconds: (user_ticks + system_ticks) as f64 / ticks_per_second,
-        resident_bytes: resident_pages * rustix::param::page_size() as u64,
-        virtual_bytes,
+        cpu_seconds: (stat.utime + stat.stime) as f64 / ticks_per_second,
+        resident_bytes: stat.rss * procfs::page_size(),
+        virtual_bytes: stat.vsize,
         // Go shows an unlimited address space as 2^64-1.
         virtual_bytes_max: address_space_limit.unwrap_or(u64::MAX) as f64,
         open_fds: mainstay_env_os::count_open_descriptors().unwrap_or(0),
-        start_seconds: read_boot_time_seconds()? + start_ticks as f64 / ticks_per_second,
+        start_seconds: boot_seconds + stat.starttime as f64 / ticks_per_second,
         received_bytes: traffic.received_bytes,
         transmitted_bytes: traffic.transmitted_bytes,
     })
-}
-
-fn read_boot_time_seconds() -> Option<f64> {
-    let stat = fs::read_to_string("/proc/stat").ok()?;
-    stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
 /// Total IP traffic in the network namespace of the process.

@@ -1,11 +1,11 @@
 //! The memory settings that apply to the whole process.
 
-use std::fs;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use mainstay_limits::LimitOverrides;
 use mainstay_limits::memory::MemoryBudget;
+use rustix::thread::{CapabilitySet, capabilities};
 
 /// Creates the memory budget of the member or proxy.
 pub(crate) fn create_budget(overrides: &LimitOverrides) -> Arc<MemoryBudget> {
@@ -47,10 +47,5 @@ pub(crate) fn lock_memory() -> anyhow::Result<()> {
 
 /// Returns whether the process has `CAP_IPC_LOCK`, which exempts it from `RLIMIT_MEMLOCK`.
 fn has_ipc_lock_capability() -> bool {
-    const IPC_LOCK: u64 = 1 << 14;
-
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask_hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let capabilities = mask_hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
-    capabilities.is_some_and(|mask| mask & IPC_LOCK != 0)
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK))
 }

@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
-use std::{fs, io};
 
 use mainstay_cli::quote::quote;
 use mainstay_env_os::spawn_child;
 use mainstay_proto::etcdserverpb as pb;
+use procfs::process::all_processes;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
@@ -142,17 +143,10 @@ impl ProcessTree {
 
 /// Returns the parent of every process that has not exited.
 fn read_parents() -> Option<BTreeMap<u32, u32>> {
-    let read_entry = |entry: fs::DirEntry| {
-        let id = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        // The state and the parent follow the program's name, which may contain any bytes.
-        let stat = String::from_utf8_lossy(&stat);
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let is_zombie = fields.next()? == "Z";
-        let parent = fields.next()?.parse().ok()?;
-        (!is_zombie).then_some((id, parent))
-    };
-    let parents: BTreeMap<u32, u32> =
-        fs::read_dir("/proc").ok()?.flatten().filter_map(read_entry).collect();
+    let stats = all_processes().ok()?.filter_map(|process| process.ok()?.stat().ok());
+    let parents: BTreeMap<u32, u32> = stats
+        .filter(|stat| stat.state != 'Z')
+        .map(|stat| (stat.pid.cast_unsigned(), stat.ppid.cast_unsigned()))
+        .collect();
     parents.contains_key(&std::process::id()).then_some(parents)
 }

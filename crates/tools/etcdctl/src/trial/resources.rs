@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use mainstay_limits::{Limit, LimitOverrides};
 use mainstay_types::format_bytes;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use procfs::process::Process;
 
 /// Disk space that a trial leaves free for other processes.
 const DISK_RESERVE_BYTES: u64 = 1 << 30;
@@ -75,10 +76,9 @@ impl MemoryLimit {
         loop {
             self.check_disk_space(parent, 0)?;
 
-            let process_bytes =
-                anonymous_memory_bytes("self").context("cannot read /proc/self/status")?;
-            let pid = fs::read_to_string(trial_dir.join("pid")).ok();
-            let member_bytes = pid.and_then(|pid| anonymous_memory_bytes(&pid)).unwrap_or(0);
+            let process_bytes = Process::myself().ok().and_then(anonymous_memory_bytes);
+            let process_bytes = process_bytes.context("cannot read /proc/self/status")?;
+            let member_bytes = find_member(trial_dir).and_then(anonymous_memory_bytes).unwrap_or(0);
             let tmpfs_bytes = if is_on_tmpfs(trial_dir) { allocated_bytes(trial_dir) } else { 0 };
             ensure!(
                 process_bytes + member_bytes + tmpfs_bytes <= self.0,
@@ -93,10 +93,13 @@ impl MemoryLimit {
 }
 
 /// Returns the resident memory of a process, without the file pages that the kernel can drop.
-fn anonymous_memory_bytes(pid: &str) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    Some(value.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
+fn anonymous_memory_bytes(process: Process) -> Option<u64> {
+    Some(process.status().ok()?.rssanon? << 10)
+}
+
+fn find_member(trial_dir: &Path) -> Option<Process> {
+    let pid = fs::read_to_string(trial_dir.join("pid")).ok()?;
+    Process::new(pid.parse().ok()?).ok()
 }
 
 fn is_on_tmpfs(directory: &Path) -> bool {
@@ -112,7 +115,7 @@ fn allocated_bytes(path: &Path) -> u64 {
 
 /// Makes this process and its children the OOM killer's first choice, if the system allows it.
 pub(super) fn raise_oom_score() {
-    let _ = fs::write("/proc/self/oom_score_adj", "1000");
+    let _ = Process::myself().and_then(|process| process.set_oom_score_adj(1000));
 }
 
 /// Runs `work` on a thread with low CPU priority, which child processes inherit. The main thread

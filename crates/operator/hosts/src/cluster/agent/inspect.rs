@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result};
 use mainstay_config::Url;
 use mainstay_env_os::OsDisk;
 use mainstay_etcd_admin::{find_metric, http_get};
+use mainstay_invocation::SystemdUnit;
 use mainstay_local_host::files::none_if_not_found;
 use mainstay_operator_plan::cluster::{HostMember, ListedMember, Survivor};
 use mainstay_proto::etcdserverpb as pb;
@@ -20,6 +21,7 @@ use mainstay_snapshot_file::{LoggedDb, read_members};
 use mainstay_types::DataDir;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 use mainstay_wal::WalError;
+use procfs::process::Process;
 
 use super::system::{
     UNIT, UNIT_PATH, client_options, data_dir, list_other_binaries, root_client, run_command,
@@ -32,7 +34,6 @@ use crate::cluster::settings::{DATA_DIR, HOST_DIR, SETTINGS_FILE, STATE_DIR};
 use crate::cluster::spec::CLUSTER_FILE;
 use crate::host_address::{CLIENT_PORT, HostAddress, PEER_PORT};
 use crate::supervisor::{REPORT_PATH, fetch_peer_members};
-use crate::systemd_restore::SystemdUnit;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const JOURNAL_LINES_MAX: usize = 8;
@@ -81,10 +82,12 @@ async fn inspect_supervisor(address: &HostAddress, pid: u32) -> Option<Superviso
     }
 
     // The process's environment shows what is in effect, whatever the files say by now.
-    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    let environment = String::from_utf8_lossy(&environment);
-    let assignments = environment.split('\0').filter_map(|entry| entry.split_once('='));
-    let variables = assignments.map(|(name, value)| (name.into(), value.into())).collect();
+    let environment = Process::new(pid.cast_signed()).and_then(|process| process.environ());
+    let variables = environment
+        .unwrap_or_default()
+        .iter()
+        .map(|(name, value)| (name.display().to_string(), value.display().to_string()))
+        .collect();
     let report = http_get(&address.peer_url(), &client_options("member"), REPORT_PATH).await;
     Some(SupervisorProcess { pid, variables, is_waiting: report.is_ok() })
 }
