@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use mainstay_local_host::crash;
 use mainstay_local_host::terminal::print_line;
 
 use crate::machine::{RestoreRefusal, RestoreRequest, RestoreState, RestoreStep, next_step};
 use crate::{
     BackupSource, ConsentArgs, EarlierRecord, RestoreIntent, RestoreObservation, RestoreProgress,
-    RestoreRecord, Risk, StagedMember, crash, new_old_data_name,
+    RestoreRecord, Risk, StagedMember, new_old_data_name,
 };
 
 /// The host or hosts whose data a restore replaces. Every method may be interrupted, and repeated by
