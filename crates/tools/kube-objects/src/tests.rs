@@ -1,5 +1,8 @@
 //! Tests of decoding, masking, diffing and escaping values.
 
+use mainstay_types::SplitMix64;
+use serde_json::json;
+
 use super::*;
 
 fn encode_field(number: u32, value: impl AsRef<[u8]>) -> Vec<u8> {
@@ -159,6 +162,110 @@ fn displayed_key_has_control_characters_and_invalid_utf8_escaped() {
     assert_eq!(
         printable(b"a\x1b[2J\xff\\\n\xe2\x80\xae\xc3\xa9"),
         r"a\x1b[2J\xff\\\x0a\xe2\x80\xaeé"
+    );
+}
+
+#[test]
+fn displayed_key_shows_its_spaces_and_parses_back() {
+    assert_eq!(printable(" a b  c\u{a0}d ".as_bytes()), r"\x20a b\x20\x20c\xc2\xa0d\x20");
+    assert_eq!(parse_printable(br"a\b\x4"), br"a\b\x4");
+
+    let mut rng = SplitMix64::new(1);
+    for _ in 0..10_000 {
+        let alphabet = b"\\x4f \n\xc2\xa0\xff";
+        let key = Vec::from_iter((0..rng.below(8)).map(|_| alphabet[rng.index(alphabet.len())]));
+        assert_eq!(parse_printable(printable(&key).as_bytes()), key);
+    }
+}
+
+#[test]
+fn numbers_are_shown_and_compared_as_stored() {
+    for header in ["", r#""apiVersion":"a/v1","kind":"A","metadata":{},"#] {
+        let decode = |id: &str| {
+            let json = format!(r#"{{{header}"id":{id},"price":1.10,"huge":1e999}}"#);
+            DecodedValue::decode(b"/a", json.as_bytes(), 1)
+        };
+        let old = decode("12345678901234567890123");
+        let new = decode("12345678901234567890124");
+
+        let manifest = new.clone().without_server_fields().to_pretty_json().unwrap();
+        for text in [new.to_text(), new.to_tree().to_printable_line(), manifest] {
+            let numbers = ["12345678901234567890124", "1.10", "1e999"];
+            assert!(numbers.iter().all(|number| text.contains(number)), "{text}");
+        }
+
+        let description = "12345678901234567890123 → 12345678901234567890124".to_owned();
+        assert_eq!(new.changes(&old), [FieldChange { path: "id".into(), description }]);
+        let lines = new.changed_lines(&old);
+        let added_lines = lines.iter().filter(|line| line.kind == DiffLineKind::Added);
+        assert_eq!(
+            Vec::from_iter(added_lines.map(|line| line.text.trim())),
+            [r#""id": 12345678901234567890124,"#]
+        );
+    }
+}
+
+#[test]
+fn values_that_differ_in_any_byte_have_a_change_and_a_changed_line() {
+    let long_text = "x".repeat(100);
+    let values = [
+        r#"{"a":1,"b":2}"#,
+        r#"{"b":2,"a":1}"#,
+        r#"{"a": 1, "b": 2}"#,
+        r#"{"a":0,"a":1,"b":2}"#,
+        r#"{"a":1.0,"b":2}"#,
+        r#"{"a":"A"}"#,
+        r#"{"a":"\u0041"}"#,
+        r#"{"a":"\ud800"}"#,
+        r#"{"a":[{"name":"x"},{"name":"y"}]}"#,
+        r#"{"a":[{"name":"y"},{"name":"x"}]}"#,
+        r#"{"metadata":{"resourceVersion":"1"}}"#,
+        r#"{"metadata":{"resourceVersion":"2"}}"#,
+        "",
+        "a",
+        "a\n",
+        "a\r\n",
+        "a\\x0d\n",
+        &format!("{long_text}1"),
+        &format!("{long_text}2"),
+        &format!("{}1", "\0".repeat(5000)),
+        &format!("{}2", "\0".repeat(5000)),
+    ];
+
+    for old_value in values {
+        for new_value in values {
+            let [old, new] =
+                [old_value, new_value].map(|value| DecodedValue::decode(b"a", value.as_bytes(), 1));
+            let is_equal = old_value == new_value;
+            let changes = new.changes(&old);
+            assert_eq!(changes.is_empty(), is_equal, "{old_value:?} {new_value:?}");
+            assert_eq!(new.changed_lines(&old).is_empty(), is_equal, "{old_value:?} {new_value:?}");
+            for change in changes {
+                let sides = change.description.split_once(" → ");
+                assert!(sides.is_none_or(|(old, new)| old != new), "{change:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn change_of_only_bookkeeping_fields_is_named() {
+    let decode = |metadata: Value, revision| {
+        let tree = json!({ "apiVersion": "v1", "kind": "A", "metadata": metadata });
+        DecodedValue::decode(b"a", tree.to_string().as_bytes(), revision)
+    };
+    for name in ["managedFields", "resourceVersion"] {
+        let changes = decode(json!({ name: "b" }), 2).changes(&decode(json!({ name: "a" }), 1));
+        assert_eq!(changes[0].path, format!("metadata.{name}"));
+    }
+}
+
+#[test]
+fn setting_one_json_field_preserves_long_numbers() {
+    let value = br#"{"spec":{"id":12345678901234567890123}}"#;
+    assert_eq!(
+        with_field(value, &["spec", "suspend"], &json!(true)).unwrap(),
+        br#"{"spec":{"id":12345678901234567890123,"suspend":true}}"#
     );
 }
 
