@@ -14,20 +14,36 @@ use crate::args::parse_duration_flag;
 #[derive(Debug, Subcommand)]
 pub enum InsightCommand {
     /// Print a value in readable form, such as a Kubernetes object as YAML.
+    ///
+    /// Example: `etcdctl --kubeadm show /registry/configmaps/kube-system/kubeadm-config`
     Show(ShowArgs),
     /// List the revisions of a key, or the latest changes under a prefix.
+    ///
+    /// Example: `etcdctl --kubeadm history /registry/deployments/prod/web --diff`
     History(HistoryArgs),
     /// Show what uses space in the database.
+    ///
+    /// Example: `etcdctl du /registry/ --keys`
     Du(DiskUsageArgs),
     /// Monitor members, requests, watchers and leases. If the output is piped, print them once.
+    ///
+    /// Example: `etcdctl top --view clients --at 03:10`
     Top(TopArgs),
     /// List slow requests with their causes.
+    ///
+    /// Example: `etcdctl slow --since 1h`
     Slow(EventsArgs),
     /// List elections, stalls, compactions and other events.
+    ///
+    /// Example: `etcdctl events --at 03:10 --since 30m`
     Events(EventsArgs),
     /// Check for problems. Exit code 0: none, 1: warning, 2: critical, 3: could not check.
+    ///
+    /// Example: `etcdctl doctor --values`
     Doctor(DoctorArgs),
     /// Serve a read-only web console for a browser on this machine.
+    ///
+    /// Example: `etcdctl console --snapshot etcd.db`
     Console(ConsoleArgs),
     /// List and change settings of running members.
     #[command(subcommand)]
@@ -43,6 +59,17 @@ pub struct OfflineSnapshotArgs {
     /// The key file of an encrypted snapshot (default: ETCD_ARCHIVE_KEYS).
     #[arg(long, value_name = "FILE", requires = "snapshot")]
     pub archive_keys: Option<PathBuf>,
+}
+
+/// Flags that narrow a list of keys.
+#[derive(Args, Debug, Default, PartialEq, Eq)]
+pub struct KeyFilterArgs {
+    /// In a list of keys, include only those that contain this text.
+    #[arg(long, value_name = "TEXT")]
+    pub contains: Option<OsString>,
+    /// In a list of keys, include only those without a slash after the prefix.
+    #[arg(long)]
+    pub top_level: bool,
 }
 
 /// Arguments of `show`.
@@ -86,13 +113,19 @@ pub struct HistoryArgs {
     /// Print the content of a Secret.
     #[arg(long)]
     pub reveal: bool,
-    /// Print at most this many rows, up to 999.
+    /// Start at this revision, and omit newer ones.
     #[arg(
         long,
         value_name = "N",
-        default_value = "20",
-        value_parser = clap::value_parser!(u32).range(1..1000)
+        conflicts_with = "prefix",
+        value_parser = clap::value_parser!(i64).range(1..)
     )]
+    pub rev: Option<i64>,
+    /// With --prefix, the conditions for a key to be listed.
+    #[command(flatten)]
+    pub filter: KeyFilterArgs,
+    /// Print at most this many rows (0: all).
+    #[arg(long, value_name = "N", default_value = "20")]
     pub limit: u32,
     /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
@@ -107,7 +140,13 @@ pub struct DiskUsageArgs {
     /// List the largest keys.
     #[arg(long)]
     pub keys: bool,
-    /// Print at most this many rows (0: up to 1,000).
+    /// With --keys, list by size (default), by number of writes or by name.
+    #[arg(long, value_name = "ORDER", value_parser = ["size", "writes", "name"])]
+    pub sort: Option<String>,
+    /// With --keys, the conditions for a key to be listed.
+    #[command(flatten)]
+    pub filter: KeyFilterArgs,
+    /// Print at most this many rows (0: all).
     #[arg(long, value_name = "N", default_value = "20")]
     pub limit: u32,
     /// An optional snapshot file to read instead of the cluster.
@@ -189,8 +228,12 @@ pub struct ConsoleArgs {
 #[derive(Debug, Subcommand)]
 pub enum SettingsCommand {
     /// List the settings that can be changed at runtime.
+    ///
+    /// Example: `etcdctl settings list`
     List,
     /// Change settings until the members restart.
+    ///
+    /// Example: `etcdctl settings set log-level=debug --for 10m`
     Set {
         /// For example, log-level=debug.
         #[arg(value_name = "NAME=VALUE", required = true)]
@@ -200,6 +243,8 @@ pub enum SettingsCommand {
         duration: Option<Duration>,
     },
     /// Revert to the startup values.
+    ///
+    /// Example: `etcdctl settings reset log-level`
     Reset {
         /// For example, log-level.
         #[arg(value_name = "NAME", required = true)]

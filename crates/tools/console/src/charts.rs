@@ -231,7 +231,7 @@ impl TimeAxis {
                             }
                         }
                     }
-                    span.faint { (member.role()) }
+                    span.faint { @if cluster.span.until == 0 { (member.role()) } }
                 }
                 span {}
                 (self.render_labels())

@@ -1,22 +1,27 @@
-//! The keyspace pages: storage usage, key lists and the history of a key.
+//! The pages of storage usage and of key lists.
 
-use mainstay_diagnostics::history::{DecodedKeyHistory, DecodedRevision};
-use mainstay_diagnostics::storage::{self, StorageUsage, stored_bytes};
-use mainstay_diagnostics::{
-    Error, ReportCell, ReportSource, format_local_time, sanitize_line, shell_quote,
-};
-use mainstay_kube_objects::{DecodedValue, DiffLineKind, printable};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+
+use mainstay_diagnostics::keys::{KeyList, ListPage};
+use mainstay_diagnostics::storage::{StorageUsage, stored_bytes};
+use mainstay_diagnostics::{Error, ReportCell, ReportSource};
+use mainstay_kube_objects::printable;
 use mainstay_proto::mainstaypb::{KeysRequest, UsageRow, keys_request::Order};
+use mainstay_types::{shell_quote, shell_quote_key};
 use maud::{Html, html};
 
 use crate::charts::{self, TreemapTile};
-use crate::components::{Page, TABLE_ROWS_MAX, cell_link, render_card, render_tab, render_table};
+use crate::components::{
+    Page, TABLE_ROWS_MAX, cell_link, promote_warning, render_card, render_list_page,
+    render_prefix_form, render_tab,
+};
 use crate::query::PageQuery;
 
 /// Maximum number of prefixes with their own treemap tile. The rest share one tile.
 const TILES_MAX: usize = 40;
-/// Maximum number of revisions fetched for the history of a key.
-const REVISIONS_MAX: usize = 20;
+/// Maximum number of parts of a path. Each link holds a whole prefix, so their sizes add up.
+const BREADCRUMBS_MAX: usize = 32;
 
 /// A tab that selects the sort order of the key list.
 struct SortTab {
@@ -35,10 +40,10 @@ const SORT_TABS: [SortTab; 5] = [
 ];
 
 /// Renders a key or prefix in which each directory links to its storage page.
-fn render_breadcrumbs(query: &PageQuery, key: &[u8]) -> Html {
+pub(crate) fn render_breadcrumbs(query: &PageQuery, key: &[u8]) -> Html {
     let mut breadcrumbs = Vec::new();
     let mut prefix_len = 0;
-    for segment in key.split_inclusive(|byte| *byte == b'/') {
+    for segment in key.split_inclusive(|byte| *byte == b'/').take(BREADCRUMBS_MAX) {
         prefix_len += segment.len();
         breadcrumbs.push((segment, &key[..prefix_len]));
     }
@@ -55,6 +60,7 @@ fn render_breadcrumbs(query: &PageQuery, key: &[u8]) -> Html {
                     b.name { (printable(segment)) }
                 }
             }
+            b.name { (printable(&key[prefix_len..])) }
         }
     }
 }
@@ -62,8 +68,11 @@ fn render_breadcrumbs(query: &PageQuery, key: &[u8]) -> Html {
 pub(crate) async fn storage_page(source: &ReportSource, query: &PageQuery) -> Result<Page, Error> {
     let prefix = query.get("prefix");
     let size_metric = query.get("by");
-    let storage = StorageUsage::fetch(source, prefix.clone()).await?;
+    let position = query.list_position();
+    let storage =
+        StorageUsage::fetch_page(source, prefix.clone(), position, TABLE_ROWS_MAX as u32).await?;
     let mut report = storage.report();
+    let warnings = promote_warning(&mut report, storage.staleness_warning.as_deref());
     // Omit the note about the database size, which the database card already shows.
     report.notes.retain(|note| Some(note) != storage.describe_db().as_ref());
 
@@ -73,7 +82,7 @@ pub(crate) async fn storage_page(source: &ReportSource, query: &PageQuery) -> Re
         }
     };
     let key_list_tabs = html! {
-        @for tab in &SORT_TABS[1..] {
+        @for tab in &SORT_TABS {
             @let order = tab.parameter.as_bytes();
             @let link = query.link_to("keys", &[("prefix", &prefix), ("order", order)]);
             (render_tab(&link, tab.title, false))
@@ -91,16 +100,20 @@ pub(crate) async fn storage_page(source: &ReportSource, query: &PageQuery) -> Re
         } @else {
             (render_breadcrumbs(query, &prefix))
         }
-        @if !storage.rows.is_empty() { (render_card("Map", Some(metric_tabs), &treemap)) }
-        (render_card("Sizes", Some(key_list_tabs), &render_table(query, report.clone())))
+        @if !storage.rows.is_empty() && storage.page.earlier_rows == 0 {
+            (render_card("Map", Some(metric_tabs), &treemap))
+        }
+        @let table = render_list_page(query, report.clone(), &storage.page);
+        (render_card("Sizes", Some(key_list_tabs), &table))
     };
 
-    let command = if prefix.is_empty() {
-        "etcdctl du".into()
-    } else {
-        format!("etcdctl du {}", shell_quote(&prefix))
-    };
-    Ok(Page { headline: report.summary, command, body })
+    let arguments = format!("du {} {}", format_limit_flag(&storage.page), shell_quote_key(&prefix));
+    Ok(Page { headline: report.summary, warnings, arguments, body })
+}
+
+/// Returns the flag with which a command prints the rows up to the end of `page`.
+fn format_limit_flag(page: &ListPage) -> String {
+    format!("--limit {}", page.earlier_rows + TABLE_ROWS_MAX as u64)
 }
 
 fn render_database_card(storage: &StorageUsage) -> Html {
@@ -184,9 +197,12 @@ pub(crate) async fn key_list_page(source: &ReportSource, query: &PageQuery) -> R
         order: order.into(),
         contains: query.get("contains"),
         limit: TABLE_ROWS_MAX as u32,
-        ..Default::default()
+        after: query.list_position(),
+        top_level: !query.get("top-level").is_empty(),
     };
-    let report = storage::keys_report(source, request).await?;
+    let list = KeyList::fetch_page(source, request.clone()).await?;
+    let mut report = list.report(source).await;
+    let warnings = promote_warning(&mut report, list.staleness_warning.as_deref());
 
     let sort_tabs = html! {
         @for tab in SORT_TABS {
@@ -194,176 +210,34 @@ pub(crate) async fn key_list_page(source: &ReportSource, query: &PageQuery) -> R
             (render_tab(&link, tab.title, tab.order == order))
         }
     };
-    let command = match order {
-        Order::Deletion => "history --prefix --deleted",
-        Order::Change => "history --prefix",
-        Order::Size | Order::Version => "du --keys",
-        Order::Name => "get --prefix --keys-only",
-    };
-    let heading = if report.table.rows.len() < TABLE_ROWS_MAX {
-        "Keys".to_owned()
-    } else {
-        format!("The first {TABLE_ROWS_MAX} keys")
-    };
+    let heading = if request.top_level { "Keys without a slash" } else { "Keys" };
+    let table = render_list_page(query, report.clone(), &list.page);
     let body = html! {
         @if !prefix.is_empty() { (render_breadcrumbs(query, &prefix)) }
-        (render_card(&heading, Some(sort_tabs), &render_table(query, report.clone())))
+        (render_prefix_form(query, "keys"))
+        (render_card(heading, Some(sort_tabs), &table))
     };
 
-    Ok(Page {
-        headline: report.summary,
-        command: format!("etcdctl {command} {}", shell_quote(&prefix)),
-        body,
-    })
+    let arguments = format_key_list_arguments(&request, &list.page);
+    Ok(Page { headline: report.summary, warnings, arguments, body })
 }
 
-pub(crate) async fn key_history_page(
-    source: &ReportSource,
-    query: &PageQuery,
-) -> Result<Page, Error> {
-    let key = query.get("key");
-    let history =
-        DecodedKeyHistory::fetch(source, key.clone(), REVISIONS_MAX, query.reveals_secret).await?;
-    let report = history.report();
-
-    // Default to the newest revision with a value, so that a deleted key shows its last value.
-    let selected_entry = history.revisions().find(|(entry, _)| {
-        query
-            .get_number("rev")
-            .map_or(entry.object.is_some(), |revision| revision == entry.revision)
-    });
-    let selected_revision = selected_entry.map(|(entry, _)| entry.revision);
-
-    let revision_list = html! {
-        ol.revisions {
-            @for (entry, _) in history.revisions() {
-                @let is_selected = selected_revision == Some(entry.revision);
-                li { (render_revision_link(query, entry, is_selected)) }
-            }
-        }
-        @for note in &report.notes { p.note { (sanitize_line(note)) } }
-    };
-    let render_placeholder =
-        |message: &str| render_card("Value", None, &html! { p.empty { (message) } });
-    let value_card = match selected_entry {
-        Some((DecodedRevision { object: Some(object), revision, .. }, previous_object)) => {
-            render_value_card(query, *revision, object, previous_object)
-        }
-        Some(_) => render_placeholder("This revision deleted the key."),
-        None => render_placeholder(
-            "The revision has been compacted or is not among the most recent ones.",
-        ),
-    };
-    let body = html! {
-        (render_breadcrumbs(query, &key))
-        div.split {
-            (render_card("Revisions", None, &revision_list))
-            (value_card)
-        }
+fn format_key_list_arguments(request: &KeysRequest, page: &ListPage) -> String {
+    let command = match request.order() {
+        Order::Deletion => "history --prefix --deleted",
+        Order::Change => "history --prefix",
+        Order::Size => "du --keys",
+        Order::Version => "du --keys --sort writes",
+        Order::Name => "du --keys --sort name",
     };
 
-    Ok(Page {
-        headline: report.summary,
-        command: format!("etcdctl history --diff {}", shell_quote(&key)),
-        body,
-    })
-}
-
-fn render_revision_link(query: &PageQuery, entry: &DecodedRevision, is_selected: bool) -> Html {
-    let client = entry
-        .writer
-        .as_ref()
-        .map(|writer| sanitize_line(&writer.client))
-        .filter(|client| !client.is_empty());
-    let size = if entry.object.is_some() {
-        ReportCell::Bytes(entry.bytes).to_text()
-    } else {
-        "deleted".to_owned()
-    };
-    let details: Vec<_> =
-        [Some(size), entry.object.as_ref().and_then(DecodedValue::last_field_manager), client]
-            .into_iter()
-            .flatten()
-            .collect();
-    let link = query.link_with(&[("rev", entry.revision.to_string().as_bytes())]);
-
-    html! {
-        a href=(link) aria-current=[is_selected.then_some("true")] {
-            b { (entry.revision) }
-            span { @if let Some(writer) = &entry.writer { (format_local_time(writer.time)) } }
-            small { (details.join(" · ")) }
-        }
+    let mut arguments = vec![command.to_owned(), format_limit_flag(page)];
+    if !request.contains.is_empty() {
+        arguments.push(format!("--contains={}", shell_quote(OsStr::from_bytes(&request.contains))));
     }
-}
-
-/// Renders the value at `revision`, or its diff if the "changes" tab is selected.
-fn render_value_card(
-    query: &PageQuery,
-    revision: i64,
-    object: &DecodedValue,
-    previous_object: Option<&DecodedValue>,
-) -> Html {
-    let diff_base = previous_object.filter(|_| query.get("view") == "changes");
-    let view_tabs = html! {
-        (render_tab(&query.link_with(&[("view", b"")]), "value", diff_base.is_none()))
-        @if previous_object.is_some() {
-            (render_tab(&query.link_with(&[("view", b"changes")]), "changes", diff_base.is_some()))
-        }
-    };
-
-    let body = html! {
-        @if object.is_masked() {
-            @let link = query.link_with(&[("rev", revision.to_string().as_bytes())]);
-            form.masked method="post" action=(link) {
-                "The content of this Secret is hidden."
-                button #reveal { "Reveal" }
-            }
-        }
-        @if let Some(diff_base) = diff_base {
-            (render_diff(object, diff_base))
-        } @else {
-            div.value {
-                pre {
-                    @for line in object.clone().without_managed_fields().to_text().lines() {
-                        (highlight_field_name(line)) "\n"
-                    }
-                }
-                button.copy type="button" { "Copy" }
-            }
-        }
-    };
-    render_card(&format!("Revision {revision}"), Some(view_tabs), &body)
-}
-
-fn render_diff(object: &DecodedValue, previous_object: &DecodedValue) -> Html {
-    let changes = object.changes(previous_object);
-    html! {
-        ul.changes {
-            @for change in changes.iter().take(TABLE_ROWS_MAX) {
-                li {
-                    code { (sanitize_line(&change.path)) } " " (sanitize_line(&change.description))
-                }
-            }
-        }
-        @if changes.is_empty() { p.empty { "No field has changed." } }
-        pre.diff {
-            @for line in object.changed_lines(previous_object) {
-                @let is_added = line.kind == DiffLineKind::Added;
-                @let is_removed = line.kind == DiffLineKind::Removed;
-                span.added[is_added].removed[is_removed] {
-                    (line) "\n"
-                }
-            }
-        }
+    if request.top_level {
+        arguments.push("--top-level".to_owned());
     }
-}
-
-/// Highlights the field name in a line of YAML, if the line has one.
-fn highlight_field_name(line: &str) -> Html {
-    let colon_index = line.find(": ").or_else(|| line.strip_suffix(':').map(str::len));
-    let name_len = colon_index
-        .filter(|index| !line[..*index].trim_start_matches([' ', '-']).contains(' '))
-        .unwrap_or_default();
-    let (name, remainder) = line.split_at(name_len);
-    html! { span.field { (name) } (remainder) }
+    arguments.push(shell_quote_key(&request.prefix));
+    arguments.join(" ")
 }

@@ -1,16 +1,20 @@
 //! The read-only web interface served by `etcdctl console` (docs/design/insight.md).
 //!
-//! Every page is rendered on the server, with SVG charts. A single script refreshes the page and
-//! moves the chart cursor. No request modifies the cluster.
+//! Every page is rendered on the server, with SVG charts. A single script refreshes the page, warns
+//! if it is out of date, and moves the chart cursor. No request modifies the cluster.
 //!
-//! All data comes from a [`ReportSource`], so this crate knows nothing about command-line flags or
-//! how to connect to a cluster. Start reading at [`serve`]; `layout::render_page` routes requests.
+//! All data comes from a [`ReportSource`], so this crate knows nothing about how to connect to a
+//! cluster. Start reading at [`serve`]; `layout::render_page` routes requests.
 
 mod access;
 mod charts;
+mod commands;
 mod components;
+mod failure;
+mod key_history;
 mod keyspace;
 mod layout;
+mod long_values;
 mod pages;
 mod query;
 
@@ -26,6 +30,8 @@ use mainstay_diagnostics::ReportSource;
 use tokio::net::TcpListener;
 
 use access::{AccessControl, AccessDecision};
+pub use commands::{SourceDescription, SourceFlag};
+use long_values::LongValues;
 use query::PageQuery;
 
 /// Headers added to every response.
@@ -73,8 +79,8 @@ pub type LoginLinkCallback = Box<dyn Fn(&str) + Send + Sync>;
 
 struct ConsoleState {
     source: ReportSource,
-    /// The cluster's endpoints or the snapshot's path, shown in the sidebar.
-    source_name: String,
+    description: SourceDescription,
+    long_values: Arc<LongValues>,
     access: AccessControl,
 }
 
@@ -95,11 +101,12 @@ pub async fn listen(port: u16) -> io::Result<TcpListener> {
 pub async fn serve(
     listener: TcpListener,
     source: ReportSource,
-    source_name: String,
+    description: SourceDescription,
     announce_link: LoginLinkCallback,
 ) -> io::Result<()> {
     let access = AccessControl::new(listener.local_addr()?.port(), announce_link);
-    let console = Arc::new(ConsoleState { source, source_name, access });
+    let console =
+        Arc::new(ConsoleState { source, description, long_values: Arc::default(), access });
     let router = Router::new().fallback(handle_request).with_state(console);
     axum::serve(listener, router).await
 }
@@ -121,7 +128,8 @@ async fn handle_request(State(console): State<Arc<ConsoleState>>, request: Reque
                     // The only form that uses POST is the one that reveals a Secret.
                     let reveals_secret = request.method == Method::POST;
                     let query_string = request.uri.query().unwrap_or_default();
-                    let query = PageQuery::parse(name, query_string, reveals_secret);
+                    let long_values = Arc::clone(&console.long_values);
+                    let query = PageQuery::parse(name, query_string, reveals_secret, long_values);
                     let (status, page) = layout::render_page(&console, &query).await;
                     (status, axum::response::Html(page.into_string())).into_response()
                 }

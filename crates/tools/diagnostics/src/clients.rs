@@ -11,6 +11,11 @@ pub fn watches_report(
     cluster: &InspectedCluster,
     groups: &[(String, pb::WatcherGroup)],
 ) -> DiagnosticReport {
+    let has_no_metrics = cluster.members.iter().all(|member| member.metrics.is_empty());
+    if has_no_metrics && let Some(report) = cluster.no_data_report("watchers") {
+        return report;
+    }
+
     let count_watchers_from_metrics = || {
         cluster
             .members
@@ -21,7 +26,6 @@ pub fn watches_report(
     let total_watchers: u64 = groups.iter().map(|(_, group)| group.watchers).sum();
 
     let summary = match groups.first() {
-        _ if cluster.snapshot.is_some() => String::new(),
         Some((_, group)) if group.blocked > 0 => format!(
             "{} is not reading events and is {} behind.",
             group.client,

@@ -10,6 +10,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures_util::future::join4;
 use mainstay_insight::{key_group, unix_now_ms};
 use mainstay_kube_objects::{DecodedValue, KubeDecodeError};
 use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
@@ -137,20 +138,23 @@ pub async fn run_checks(
     let cluster = source.fetch_state(ReportSpan::ending_now(3600, 30)).await?;
     let has_leader =
         cluster.snapshot.is_some() || cluster.members.iter().any(InspectedMember::is_leader);
-    let watchers = cluster.fetch_watchers().await;
+
+    // A silent member delays several of these calls, so their timeouts must not add up.
+    let largest_key_request =
+        pb::KeysRequest { order: Order::Size.into(), limit: 1, ..Default::default() };
+    let (watchers, agreement, storage, largest_keys) = join4(
+        cluster.fetch_watchers(),
+        source.compare_endpoints(&cluster.members),
+        StorageUsage::fetch(source, Bytes::new()),
+        source.list_keys(largest_key_request),
+    )
+    .await;
 
     let facts = ClusterFacts {
         now_ms: unix_now_ms(),
-        agreement: source.compare_endpoints(&cluster.members).await,
-        storage: StorageUsage::fetch(source, Bytes::new()).await?,
-        largest_keys: source
-            .list_keys(pb::KeysRequest {
-                order: Order::Size.into(),
-                limit: 1,
-                ..Default::default()
-            })
-            .await?
-            .rows,
+        agreement,
+        storage: storage?,
+        largest_keys: largest_keys?.rows,
         watchers: watchers.groups,
         lacks_watchers: !watchers.is_complete,
         // Without a leader, upstream etcd would block on the lease requests.

@@ -1,9 +1,8 @@
 //! The revisions of one key, and what has changed between them.
 
 use bytes::Bytes;
-use mainstay_kube_objects::{DecodedValue, FieldChange};
+use mainstay_kube_objects::{CHANGES_MAX, DecodedValue, FieldChange};
 use mainstay_proto::mainstaypb as pb;
-use tonic::Code;
 
 use crate::report::{DiagnosticReport, ReportCell, pluralize};
 use crate::{Error, ReportSource};
@@ -26,7 +25,7 @@ pub struct DecodedRevision {
     pub writer: Option<pb::Writer>,
 }
 
-/// The newest revisions of a key.
+/// Consecutive revisions of a key.
 #[derive(Clone)]
 pub struct DecodedKeyHistory {
     /// The key that the revisions belong to.
@@ -35,122 +34,162 @@ pub struct DecodedKeyHistory {
     /// predecessor to be compared with.
     revisions: Vec<DecodedRevision>,
     limit: usize,
+    max_revision: i64,
+    /// Whether the revisions end because the older ones are compacted.
+    is_compacted: bool,
     notes: Vec<String>,
+    /// A warning if newer revisions may be missing.
+    pub staleness_warning: Option<String>,
 }
 
-/// Returns a note that explains why some revisions have no known client, if that is the case.
-pub(crate) fn missing_writers_note(
-    source: &ReportSource,
-    revision_count: usize,
-    writers: &[pb::Writer],
-) -> Option<String> {
-    let has_unknown_client =
-        writers.is_empty() || writers.iter().any(|writer| writer.client.is_empty());
-    if revision_count == 0 || !has_unknown_client {
-        return None;
+/// Selects revisions of a key.
+#[derive(Clone, Debug, Default)]
+pub struct HistoryQuery {
+    /// The key.
+    pub key: Bytes,
+    /// Omits newer revisions, unless it is 0.
+    pub max_revision: i64,
+    /// The maximum number of revisions, or 0 for all.
+    pub limit: usize,
+    /// Whether to unmask Secrets.
+    pub should_reveal: bool,
+}
+
+/// Reads the revisions of a key, from newer to older ones.
+struct HistoryReader<'a> {
+    source: &'a ReportSource,
+    query: &'a HistoryQuery,
+    wanted_count: usize,
+    revisions: Vec<DecodedRevision>,
+    is_compacted: bool,
+}
+
+impl HistoryReader<'_> {
+    /// Reads the revisions that the source lists. Returns false for upstream etcd, which cannot.
+    async fn read_listed_revisions(&mut self) -> Result<bool, Error> {
+        let mut max_revision = self.query.max_revision;
+        loop {
+            let limit = u32::try_from(self.wanted_count - self.revisions.len()).unwrap_or(u32::MAX);
+            let request = pb::HistoryRequest { key: self.query.key.clone(), limit, max_revision };
+            let Some(list) = self.source.list_revisions(request).await? else { return Ok(false) };
+            self.is_compacted =
+                list.revisions.is_empty() && (1..list.compact_revision).contains(&max_revision);
+
+            for entry in &list.revisions {
+                // Reads below the compaction revision fail, so a value that was written earlier
+                // must be read at the compaction revision.
+                if entry.is_deletion {
+                    self.revisions.push(DecodedRevision::deletion(entry.revision));
+                } else if self.read_at(entry.revision.max(list.compact_revision)).await?.is_none() {
+                    return Ok(true);
+                }
+            }
+
+            match list.revisions.last() {
+                Some(oldest) if list.more && self.revisions.len() < self.wanted_count => {
+                    max_revision = oldest.revision - 1;
+                }
+                _ => return Ok(true),
+            }
+        }
     }
 
-    let note = if source.is_snapshot() {
-        "A snapshot does not record times or clients."
-    } else if source.is_upstream() {
-        "Upstream etcd does not report times or clients."
-    } else {
-        "Members report the clients of recent writes only to root. Deletions by an \
-         expired lease have no client."
-    };
-    Some(note.to_owned())
+    /// Finds each older value by reading just before the write that replaced it.
+    async fn read_backwards(&mut self) -> Result<(), Error> {
+        let mut read_revision = self.query.max_revision;
+        while self.revisions.len() < self.wanted_count
+            && let Some(written_revision) = self.read_at(read_revision).await?
+        {
+            read_revision = (written_revision - 1).max(1);
+        }
+        Ok(())
+    }
+
+    /// Adds the value that the key had at `revision`, if any, and returns when it was written.
+    async fn read_at(&mut self, revision: i64) -> Result<Option<i64>, Error> {
+        let HistoryQuery { key, should_reveal, .. } = self.query;
+        let kv = match self.source.get(key, revision).await {
+            Ok(Some(kv)) => kv,
+            Ok(None) => return Ok(None),
+            Err(Error::Call(status)) if status.message().contains("has been compacted") => {
+                self.is_compacted = true;
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+
+        let object = DecodedValue::decode(key, &kv.value, kv.mod_revision).reveal(*should_reveal);
+        self.revisions.push(DecodedRevision {
+            revision: kv.mod_revision,
+            object: Some(object),
+            bytes: kv.value.len() as u64,
+            version: kv.version,
+            writer: None,
+        });
+        Ok(Some(kv.mod_revision))
+    }
 }
 
-fn is_compacted(error: &Error) -> bool {
-    matches!(error, Error::Call(status) if status.code() == Code::OutOfRange)
+impl DecodedRevision {
+    fn deletion(revision: i64) -> DecodedRevision {
+        DecodedRevision { revision, object: None, bytes: 0, version: 0, writer: None }
+    }
 }
 
 impl DecodedKeyHistory {
-    /// Fetches at most `limit` revisions. Secrets are masked unless `should_reveal` is set.
+    /// Fetches the revisions that `query` selects.
     ///
     /// # Errors
     /// Fails if the source cannot be read or denies access to the key.
     pub async fn fetch(
         source: &ReportSource,
-        key: Bytes,
-        limit: usize,
-        should_reveal: bool,
+        query: HistoryQuery,
     ) -> Result<DecodedKeyHistory, Error> {
-        let revision_list = source
-            .list_revisions(pb::HistoryRequest {
-                key: key.clone(),
-                limit: limit as u32 + 1,
-                max_revision: 0,
-            })
-            .await?;
-
-        let mut revisions = Vec::<DecodedRevision>::new();
-        let mut read_revision = 0;
-        while revisions.len() <= limit {
-            // Upstream etcd cannot list a key's revisions. Without a list, each older value is
-            // found by reading at one less than the `mod_revision` of the value that replaced it.
-            if let Some(revision_list) = &revision_list {
-                let Some(entry) = revision_list.revisions.get(revisions.len()) else { break };
-                if entry.is_deletion {
-                    revisions.push(DecodedRevision {
-                        revision: entry.revision,
-                        object: None,
-                        bytes: 0,
-                        version: 0,
-                        writer: None,
-                    });
-                    continue;
-                }
-                // Reads below the compaction revision fail, so a value that was written earlier
-                // must be read at the compaction revision.
-                read_revision = entry.revision.max(revision_list.compact_revision);
-            }
-
-            let kv = match source.get(&key, read_revision).await {
-                Ok(Some(kv)) => kv,
-                Ok(None) => break,
-                Err(error) if is_compacted(&error) => break,
-                Err(error) => return Err(error),
-            };
-            let object =
-                Some(DecodedValue::decode(&key, &kv.value, kv.mod_revision).reveal(should_reveal));
-            revisions.push(DecodedRevision {
-                revision: kv.mod_revision,
-                object,
-                bytes: kv.value.len() as u64,
-                version: kv.version,
-                writer: None,
-            });
-            read_revision = (kv.mod_revision - 1).max(1);
+        let limit = if query.limit == 0 { usize::MAX } else { query.limit };
+        let mut reader = HistoryReader {
+            source,
+            query: &query,
+            wanted_count: limit.saturating_add(1),
+            revisions: Vec::new(),
+            is_compacted: false,
+        };
+        let has_list = reader.read_listed_revisions().await?;
+        if !has_list {
+            reader.read_backwards().await?;
         }
+        let HistoryReader { mut revisions, is_compacted, .. } = reader;
 
-        let writers = source
-            .fetch_writers(revisions.iter().take(limit).map(|entry| entry.revision).collect())
-            .await;
+        let numbers = Vec::from_iter(revisions.iter().take(limit).map(|entry| entry.revision));
+        let writers = source.fetch_writers(&numbers).await;
         for entry in &mut revisions {
-            entry.writer = writers.iter().find(|writer| writer.revision == entry.revision).cloned();
+            entry.writer = writers.get(entry.revision).cloned();
         }
 
-        let truncation_note = match revisions.last() {
+        let end_note = match revisions.last() {
             Some(_) if revisions.len() > limit => Some("There are older revisions."),
             Some(oldest) if oldest.version != 1 => Some("Older revisions are compacted."),
-            None if revision_list.is_none() => Some(
-                "Upstream etcd cannot look up a deleted key. To search a snapshot of it, pass \
-                 --snapshot FILE.",
+            _ if !has_list && !is_compacted => Some(
+                "Upstream etcd does not list what a key held before a deletion. To search a \
+                 snapshot of it, pass --snapshot FILE.",
             ),
             _ => None,
         };
-        let notes = [
-            truncation_note.map(str::to_owned),
-            missing_writers_note(source, revisions.len(), &writers),
-            source.staleness_warning(),
-        ];
+        let staleness_warning = source.staleness_warning();
+        let notes = [end_note.map(str::to_owned), writers.note, staleness_warning.clone()];
         Ok(DecodedKeyHistory {
-            key,
+            key: query.key,
             revisions,
             limit,
+            max_revision: query.max_revision,
+            is_compacted,
             notes: notes.into_iter().flatten().collect(),
+            staleness_warning,
         })
+    }
+
+    /// Returns the newest revision that is older than those of [`Self::revisions`], if any.
+    pub fn next_revision(&self) -> Option<i64> {
+        self.revisions.get(self.limit).map(|entry| entry.revision)
     }
 
     /// Returns the revisions, newest first, each paired with the previous value.
@@ -173,25 +212,28 @@ impl DecodedKeyHistory {
 
     fn summarize(&self, changes: &[Option<Vec<FieldChange>>]) -> String {
         let Some(newest_revision) = self.revisions.first() else {
-            return format!(
-                "{} does not exist and has no history.",
-                ReportCell::Key(self.key.clone()).to_text()
-            );
+            let key = ReportCell::Key(self.key.clone()).to_text();
+            return match self.max_revision {
+                0 => format!("{key} does not exist."),
+                revision if self.is_compacted => format!("Revision {revision} is compacted."),
+                revision => format!("{key} did not exist at revision {revision}."),
+            };
         };
         let Some(object) = &newest_revision.object else {
             return format!("The key was deleted at revision {}.", newest_revision.revision);
         };
 
-        let summary = format!(
-            "{}, written {}.",
-            object.describe(),
-            pluralize(newest_revision.version.unsigned_abs(), "time", "times")
-        );
+        let writes = pluralize(newest_revision.version.unsigned_abs(), "time", "times");
+        if self.max_revision > 0 {
+            let revision = self.max_revision;
+            return format!("At revision {revision}: {}, written {writes}.", object.describe());
+        }
+        let summary = format!("{}, written {writes}.", object.describe());
 
         // Count the latest writes that all changed the same fields.
         let paths_by_write: Vec<Vec<&str>> = changes
             .iter()
-            .flatten()
+            .map_while(Option::as_ref)
             .map(|write_changes| write_changes.iter().map(|change| change.path.as_str()).collect())
             .collect();
         let repeat_count = paths_by_write
@@ -251,8 +293,9 @@ fn describe_changes(changes: &[FieldChange]) -> String {
         .iter()
         .take(LISTED_CHANGES_MAX)
         .map(|change| format!("{} {}", change.path, change.description).trim_start().to_owned());
+    let qualifier = if changes.len() >= CHANGES_MAX { "at least " } else { "" };
     let overflow_note = (changes.len() > LISTED_CHANGES_MAX)
-        .then(|| format!("and {} more", changes.len() - LISTED_CHANGES_MAX));
+        .then(|| format!("and {qualifier}{} more", changes.len() - LISTED_CHANGES_MAX));
     if changes.is_empty() {
         "no field".to_owned()
     } else {

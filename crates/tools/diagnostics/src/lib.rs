@@ -17,6 +17,7 @@ pub mod clients;
 pub mod doctor;
 pub mod events;
 pub mod history;
+pub mod keys;
 mod metrics;
 mod report;
 pub mod slow;
@@ -28,9 +29,9 @@ pub mod traffic;
 pub use metrics::ScrapedMetrics;
 pub use report::{
     DiagnosticReport, ReportCell, ReportTable, format_count, format_local_time, format_micros,
-    pluralize, sanitize_line, shell_quote,
+    format_utc_time, pluralize, sanitize_line,
 };
-pub use source::{Error, ReportSource};
+pub use source::{Error, Outage, ReportSource, SilentEndpoint};
 pub use state::{
     ClusterWatchers, DatabaseOverview, InspectedCluster, InspectedMember, ReportSpan,
     total_request_counts,
@@ -81,7 +82,8 @@ impl TopView {
                 clients::watches_report(cluster, &groups).with_notes(note)
             }
             TopView::Leases => match source.fetch_leases().await {
-                Ok(leases) => clients::leases_report(cluster, &leases),
+                Ok(leases) => clients::leases_report(cluster, &leases)
+                    .with_notes(source.lease_staleness_warning()),
                 Err(error) => DiagnosticReport::new(format!("The leases cannot be read: {error}.")),
             },
             TopView::Events => events::report(cluster),

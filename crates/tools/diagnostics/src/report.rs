@@ -4,6 +4,7 @@ use bytes::Bytes;
 use mainstay_kube_objects::{printable, printable_text};
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::format_bytes;
+use mainstay_types::limits::INSIGHT_NAME_BYTES_MAX;
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
 
@@ -21,6 +22,8 @@ pub struct DiagnosticReport {
     pub table: ReportTable,
     /// Remarks about missing data, and suggested next steps.
     pub notes: Vec<String>,
+    /// The number of rows after those in the table, which were not fetched.
+    pub unfetched_rows: u64,
 }
 
 /// The column headings and rows of a report.
@@ -84,6 +87,12 @@ impl From<&str> for ReportCell {
 }
 
 impl ReportCell {
+    /// Returns the cell for a key from the request statistics, which keep only its beginning.
+    pub(crate) fn recorded_key(key: Bytes) -> ReportCell {
+        let may_be_cut = key.len() >= INSIGHT_NAME_BYTES_MAX;
+        if may_be_cut { ReportCell::Prefix(key) } else { ReportCell::Key(key) }
+    }
+
     /// Formats the value as a single line with control characters escaped.
     pub fn to_text(&self) -> String {
         match self {
@@ -156,13 +165,7 @@ impl ReportCell {
                 json!(value)
             }
             ReportCell::Micros(micros) => json!(*micros as f64 / 1e6),
-            ReportCell::Time(millis) => {
-                json!(
-                    jiff::Timestamp::from_millisecond(*millis)
-                        .ok()
-                        .map(|timestamp| timestamp.to_string())
-                )
-            }
+            ReportCell::Time(millis) => json!(format_utc_time(*millis)),
             ReportCell::Stages(stages) => stages
                 .iter()
                 .map(|stage| (crate::slow::stage_name(stage), stage.micros as f64 / 1e6))
@@ -256,19 +259,17 @@ impl DiagnosticReport {
         self
     }
 
-    /// Truncates the table to `max_rows` and notes how many rows were removed. 0 means no limit.
+    /// Truncates the table to `max_rows`, and notes how many more rows exist. 0 means no limit.
     #[must_use]
     pub fn limit_rows(mut self, max_rows: usize) -> DiagnosticReport {
-        let hidden_rows = self.table.rows.len().saturating_sub(max_rows);
-        if max_rows > 0 && hidden_rows > 0 {
+        let mut hidden_rows = std::mem::take(&mut self.unfetched_rows);
+        if max_rows > 0 {
+            hidden_rows += self.table.rows.len().saturating_sub(max_rows) as u64;
             self.table.rows.truncate(max_rows);
-            self.notes.insert(
-                0,
-                format!(
-                    "{} not shown.",
-                    pluralize(hidden_rows as u64, "more row is", "more rows are")
-                ),
-            );
+        }
+        if hidden_rows > 0 {
+            let subject = pluralize(hidden_rows, "more row is", "more rows are");
+            self.notes.insert(0, format!("{subject} not shown."));
         }
         self
     }
@@ -347,18 +348,9 @@ pub fn format_local_time(millis: i64) -> String {
     local_time.strftime(if is_today { "%T" } else { "%F %T" }).to_string()
 }
 
-/// Quotes a key as a shell argument, so that a suggested command is safe to paste.
-pub fn shell_quote(key: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:+@".contains(byte);
-    let escape_byte = |byte: &u8| {
-        if is_plain(byte) { char::from(*byte).to_string() } else { format!("\\x{byte:02x}") }
-    };
-    let escaped_key: String = key.iter().map(escape_byte).collect();
-    let needs_quotes = key.is_empty() || !key.iter().all(is_plain);
-    let argument = if needs_quotes { format!("$'{escaped_key}'") } else { escaped_key };
-
-    // Without `--`, a key that starts with a dash would be parsed as a flag.
-    if key.starts_with(b"-") { format!("-- {argument}") } else { argument }
+/// Formats Unix milliseconds as in RFC 3339, which means the same on every machine.
+pub fn format_utc_time(millis: i64) -> Option<String> {
+    Some(jiff::Timestamp::from_millisecond(millis).ok()?.to_string())
 }
 
 #[cfg(test)]
@@ -392,12 +384,5 @@ mod tests {
             report.to_json()["rows"][1],
             json!({"key": "日本", "writes_per_second": 7, "unknown": null, "client": null})
         );
-    }
-
-    #[test]
-    fn shell_quote_escapes_metacharacters_and_leading_dash() {
-        assert_eq!(shell_quote(b"/registry/pods/"), "/registry/pods/");
-        assert_eq!(shell_quote(b"a';$(b)\n"), r"$'a\x27\x3b\x24\x28b\x29\x0a'");
-        assert_eq!(shell_quote(b"--reveal"), "-- --reveal");
     }
 }

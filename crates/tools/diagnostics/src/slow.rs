@@ -109,10 +109,46 @@ fn explain_slow_request(
                 }
             }
         });
-    cause.unwrap_or_else(|| format!("\"{}\" itself", request.operation))
+    cause.unwrap_or_else(|| match longest_stage {
+        Stage::Read => format!("\"{}\" itself", request.operation),
+        Stage::Queue => format!("a wait for memory or a thread on {}", member.name),
+        _ => format!("something that {} did not record", member.name),
+    })
 }
 
-/// Describes why `request` waited for a quorum. Assumes a slow network if no other cause is found.
+/// Returns whether there is evidence that `peer` was down while `member` served `request`.
+fn was_down(peer: &InspectedMember, member: &InspectedMember, request: &pb::SlowRequest) -> bool {
+    if peer.status.is_none() {
+        return !request.error.is_empty();
+    }
+
+    let is_loss = |event: &&pb::Event| {
+        event.kind == EventKind::Peer.name()
+            && event.subject == peer.id
+            && event.time <= end_time_ms(request)
+    };
+    let Some(loss) = member.activity.events.iter().rfind(is_loss) else { return false };
+    let is_return =
+        |event: &&pb::Event| event.kind == EventKind::Start.name() && event.time > loss.time;
+    peer.activity.events.iter().find(is_return).is_some_and(|start| start.time > request.start)
+}
+
+/// Describes the lack of a quorum, if too many of the voting `peers` were down.
+fn find_missing_quorum(
+    peers: &[&InspectedMember],
+    member: &InspectedMember,
+    request: &pb::SlowRequest,
+) -> Option<String> {
+    let down_peers = peers.iter().filter(|peer| was_down(peer, member, request));
+    let mut names = Vec::from_iter(down_peers.map(|peer| peer.name.as_str()));
+    names.sort_unstable();
+
+    let voter_count = peers.len() + usize::from(!member.is_learner);
+    let has_quorum = voter_count - names.len() > voter_count / 2;
+    (!has_quorum).then(|| format!("a missing quorum (no response from {})", names.join(", ")))
+}
+
+/// Describes why `request` waited for a quorum.
 fn explain_quorum_wait(
     cluster: &InspectedCluster,
     member: &InspectedMember,
@@ -128,9 +164,8 @@ fn explain_quorum_wait(
             && (request.start..=end_time_ms(request)).contains(&event.time)
     };
     let delay_kinds = [Delay::Throttled, Delay::Paused, Delay::Disk];
-    let cause = peers
-        .iter()
-        .find_map(|peer| find_dominant_delay(peer, request, &delay_kinds))
+    let cause = find_missing_quorum(&peers, member, request)
+        .or_else(|| peers.iter().find_map(|peer| find_dominant_delay(peer, request, &delay_kinds)))
         .or_else(|| {
             member.activity.events.iter().any(is_election).then(|| "an election".to_owned())
         })
@@ -142,11 +177,11 @@ fn explain_quorum_wait(
         });
 
     let caveat = if peers.iter().any(|peer| !peer.is_mainstay) {
-        ", or a member that does not report its delays"
+        "not all of which report their delays"
     } else {
-        ""
+        "which recorded no delay (check the network)"
     };
-    cause.unwrap_or_else(|| format!("the network of {}{caveat}", member.name))
+    cause.unwrap_or_else(|| format!("a wait of {} for its peers, {caveat}", member.name))
 }
 
 /// Lists the slow requests, newest first.
@@ -170,7 +205,11 @@ pub fn report(cluster: &InspectedCluster) -> DiagnosticReport {
     let summary = match micros_by_cause.iter().max_by_key(|(_, micros)| **micros) {
         Some((cause, micros)) => {
             let percent = ReportCell::Percent(fraction_of(*micros, micros_by_cause.values().sum()));
-            let count_text = pluralize(slow_requests.len() as u64, "slow request", "slow requests");
+            let count_text = pluralize(
+                slow_requests.len() as u64,
+                "recorded slow request",
+                "recorded slow requests",
+            );
             format!(
                 "{} of the time of {count_text} {span_text} was caused by {cause}.",
                 percent.to_text()
@@ -188,7 +227,9 @@ pub fn report(cluster: &InspectedCluster) -> DiagnosticReport {
             if request.operation.starts_with("list") || request.operation == "count" {
                 ReportCell::Prefix(request.key.clone())
             } else {
-                (!request.key.is_empty()).then(|| ReportCell::Key(request.key.clone())).into()
+                (!request.key.is_empty())
+                    .then(|| ReportCell::recorded_key(request.key.clone()))
+                    .into()
             },
             ReportCell::Stages(request.stages.clone()),
             ReportCell::Bytes(request.request_bytes.max(request.response_bytes)),
@@ -270,6 +311,36 @@ mod tests {
     }
 
     #[test]
+    fn wait_for_quorum_is_attributed_to_peers_that_were_down() {
+        let build_event = |time, kind: EventKind, subject| pb::Event {
+            time,
+            kind: kind.name().to_owned(),
+            subject,
+            ..Default::default()
+        };
+        let mut members = Vec::from_iter((0..3).map(|id| InspectedMember {
+            id,
+            name: format!("m{id}"),
+            ..InspectedMember::default()
+        }));
+        // m1 is still down, and m2 has returned.
+        members[0].activity.events = vec![build_event(1000, EventKind::Peer, 2)];
+        members[2].activity.events = vec![build_event(9000, EventKind::Start, 0)];
+        members[2].status = Some(Default::default());
+        let cluster = InspectedCluster { members, ..InspectedCluster::default() };
+
+        let explain = |start| {
+            let error = "Canceled".to_owned();
+            let request = pb::SlowRequest { start, micros: 200_000, error, ..Default::default() };
+            explain_quorum_wait(&cluster, &cluster.members[0], &request)
+        };
+        assert_eq!(explain(5000), "a missing quorum (no response from m1, m2)");
+        for start in [0, 10_000] {
+            assert!(explain(start).starts_with("a wait of m0"), "{}", explain(start));
+        }
+    }
+
+    #[test]
     fn slow_request_cause_depends_on_longest_stage_and_concurrent_delays() {
         assert_eq!(explain_simulated_request(Stage::Disk, 0, None, None), "the disk of m0");
         assert_eq!(
@@ -282,7 +353,7 @@ mod tests {
         );
         assert_eq!(
             explain_simulated_request(Stage::Quorum, 0, Some((Delay::CpuWait, 300)), None),
-            "the network of m0"
+            "a wait of m0 for its peers, which recorded no delay (check the network)"
         );
         assert_eq!(
             explain_simulated_request(Stage::Read, 9 << 20, None, None),

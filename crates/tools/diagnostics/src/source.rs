@@ -5,7 +5,10 @@
 //! capacity for other clients.
 
 mod agreement;
+mod failover;
 mod members;
+mod permissions;
+mod writers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,9 +24,12 @@ use mainstay_proto::{Message as _, etcdserverpb as api, mainstaypb as pb};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-use crate::{DatabaseOverview, InspectedCluster, InspectedMember, ReportSpan};
+use crate::report::format_micros;
+use crate::{DatabaseOverview, InspectedCluster, InspectedMember, ReportCell, ReportSpan};
 pub(crate) use agreement::EndpointAgreement;
+pub use failover::{Outage, SilentEndpoint};
 pub(crate) use members::call_with_timeout;
+use writers::Writers;
 
 /// The response size that a scan aims for when it chooses the limit of the next page.
 const TARGET_PAGE_BYTES: usize = 4 << 20;
@@ -31,6 +37,8 @@ const PAGE_KEYS_MIN: usize = 20;
 const PAGE_KEYS_MAX: usize = 10_000;
 /// How long the result of scanning upstream etcd is reused.
 const SCAN_CACHE_TTL: Duration = Duration::from_mins(2);
+/// The age from which a report says that it reuses a scan.
+const SCAN_WARNING_AGE: Duration = Duration::from_secs(2);
 /// How long a read waits for a quorum before it falls back to the member's local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,12 +48,22 @@ pub enum Error {
     /// A member rejected the call or did not respond.
     #[error("{}", .0.message())]
     Call(#[from] Status),
+    /// Neither the endpoints nor any other known member responds.
+    #[error(transparent)]
+    Outage(#[from] Outage),
     /// The snapshot cannot be read or does not contain the requested revision.
     #[error(transparent)]
     Snapshot(#[from] mainstay_mvcc::MvccError),
     /// A row of the snapshot is not a valid `KeyValue` message.
     #[error("a key of the snapshot cannot be decoded")]
     InvalidRow,
+}
+
+impl Error {
+    /// Returns whether the user lacks the permission for a call.
+    pub fn is_permission_denied(&self) -> bool {
+        matches!(self, Error::Call(status) if status.code() == Code::PermissionDenied)
+    }
 }
 
 /// The running cluster or snapshot file from which reports get their data.
@@ -77,6 +95,19 @@ struct CachedKeyScan {
     scanned_at: Instant,
     prefix: Bytes,
     keys: Vec<(Box<[u8]>, KeySummary)>,
+}
+
+fn describe_scan_age(subject: &str, scanned_at: Instant) -> Option<String> {
+    let format = |duration: Duration| format_micros(duration.as_micros() as u64);
+    let age = scanned_at.elapsed();
+    (age >= SCAN_WARNING_AGE).then(|| {
+        format!(
+            "These {subject} were read {} ago. To spare upstream etcd, they are read again only \
+             after {}.",
+            format(age),
+            format(SCAN_CACHE_TTL)
+        )
+    })
 }
 
 impl ReportSource {
@@ -141,6 +172,22 @@ impl ReportSource {
         self.is_upstream.load(Ordering::Relaxed)
     }
 
+    /// Directs the following calls to a member that responds, even if the endpoints do not. A
+    /// program that runs for long calls this before each report.
+    ///
+    /// # Errors
+    /// Fails if no member responds.
+    pub async fn select_member(&self) -> Result<(), Error> {
+        let SourceKind::Cluster(cluster) = &self.kind else { return Ok(()) };
+        Ok(cluster.select_member().await?)
+    }
+
+    /// Returns the prefixes and single keys that the user may read, as far as they are known.
+    pub async fn list_readable_keys(&self) -> Vec<ReportCell> {
+        let SourceKind::Cluster(cluster) = &self.kind else { return Vec::new() };
+        cluster.list_readable_keys().await.unwrap_or_default()
+    }
+
     /// Waits until the member has applied all acknowledged writes, by making a linearizable read
     /// of `key`. Any failure marks the source as stale, so `key` must be one the user may read.
     async fn wait_until_up_to_date(&self, key: &[u8]) {
@@ -148,7 +195,7 @@ impl ReportSource {
         let (key, _) = prefix_range(key);
         let request = api::RangeRequest { key, count_only: true, ..Default::default() };
         let quorum_result =
-            call_with_timeout(QUORUM_TIMEOUT, cluster.client.kv().range(request)).await;
+            call_with_timeout(QUORUM_TIMEOUT, cluster.client().kv().range(request)).await;
         self.is_stale.store(quorum_result.is_err(), Ordering::Relaxed);
     }
 
@@ -157,6 +204,22 @@ impl ReportSource {
         let warning =
             "This read was not confirmed by a quorum. The member may be missing newer writes.";
         self.is_stale.load(Ordering::Relaxed).then(|| warning.to_owned())
+    }
+
+    /// Like [`Self::staleness_warning`] for a list of keys or sizes, which may be from an earlier
+    /// scan of upstream etcd.
+    pub(crate) async fn list_staleness_warning(&self) -> Option<String> {
+        let cached_keys = self.cached_keys.lock().await;
+        let scan = cached_keys.as_ref().filter(|_| self.is_upstream());
+        let scan_warning = scan.and_then(|scan| describe_scan_age("keys", scan.scanned_at));
+        self.staleness_warning().or(scan_warning)
+    }
+
+    /// Returns a warning if the leases that were last fetched are from an earlier scan.
+    pub fn lease_staleness_warning(&self) -> Option<String> {
+        let cached_leases = self.cached_leases.lock();
+        let (scanned_at, _) = cached_leases.as_ref().filter(|_| self.is_upstream())?;
+        describe_scan_age("leases", *scanned_at)
     }
 
     /// Checks that the endpoints and `members` belong to one cluster.
@@ -227,7 +290,7 @@ impl ReportSource {
             }
         };
 
-        let mut kv = cluster.client.kv();
+        let mut kv = cluster.client().kv();
         if request.revision == 0 {
             let quorum_result = call_with_timeout(QUORUM_TIMEOUT, kv.range(request.clone())).await;
             self.is_stale.store(quorum_result.is_err(), Ordering::Relaxed);
@@ -261,7 +324,7 @@ impl ReportSource {
             let started_at = Instant::now();
             let page = match &self.kind {
                 SourceKind::Cluster(cluster) => {
-                    call_with_timeout(cluster.timeout, cluster.client.kv().range(request.clone()))
+                    call_with_timeout(cluster.timeout, cluster.client().kv().range(request.clone()))
                         .await?
                 }
                 SourceKind::Snapshot { .. } => self.range(request.clone()).await?,
@@ -350,8 +413,11 @@ impl ReportSource {
                 return Ok(mainstay_insight::report_usage(view.key_index(), &request));
             }
             SourceKind::Cluster(cluster) => {
-                call_with_timeout(cluster.timeout, cluster.client.insight().usage(request.clone()))
-                    .await
+                call_with_timeout(
+                    cluster.timeout,
+                    cluster.client().insight().usage(request.clone()),
+                )
+                .await
             }
         };
         if let Some(response) = self.detect_upstream(response)? {
@@ -375,7 +441,7 @@ impl ReportSource {
                 return Ok(mainstay_insight::find_keys(view.key_index(), &request));
             }
             SourceKind::Cluster(cluster) => {
-                call_with_timeout(cluster.timeout, cluster.client.insight().keys(request.clone()))
+                call_with_timeout(cluster.timeout, cluster.client().insight().keys(request.clone()))
                     .await
             }
         };
@@ -404,18 +470,20 @@ impl ReportSource {
                 &request,
             ))),
             SourceKind::Cluster(cluster) => self.detect_upstream(
-                call_with_timeout(cluster.timeout, cluster.client.insight().history(request)).await,
+                call_with_timeout(cluster.timeout, cluster.client().insight().history(request))
+                    .await,
             ),
         }
     }
 
     /// Returns the time and client of each revision that some member still has a record of.
-    pub(crate) async fn fetch_writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
+    pub(crate) async fn fetch_writers(&self, revisions: &[i64]) -> Writers {
         match &self.kind {
-            SourceKind::Cluster(cluster) if !revisions.is_empty() => {
-                cluster.fetch_writers(revisions).await
+            _ if revisions.is_empty() => Writers::default(),
+            SourceKind::Cluster(cluster) => cluster.fetch_writers(revisions).await,
+            SourceKind::Snapshot { .. } => {
+                Writers::unknown("A snapshot does not record times or clients.")
             }
-            _ => Vec::new(),
         }
     }
 
@@ -431,7 +499,7 @@ impl ReportSource {
 
         let response = call_with_timeout(
             cluster.timeout,
-            cluster.client.insight().lease_groups(pb::LeaseGroupsRequest {}),
+            cluster.client().insight().lease_groups(pb::LeaseGroupsRequest {}),
         )
         .await;
         let read_cache = || {
@@ -446,7 +514,7 @@ impl ReportSource {
         }
 
         // Upstream etcd needs one request per lease.
-        let mut client = cluster.client.lease();
+        let mut client = cluster.client().lease();
         let mut tally = LeaseTally::default();
         let leases =
             call_with_timeout(cluster.timeout, client.lease_leases(api::LeaseLeasesRequest {}))

@@ -35,7 +35,7 @@ impl ReportSpan {
     }
 
     /// Describes the span of slow requests and events, for example `in the last 10 s`.
-    pub(crate) fn describe_event_span(self) -> String {
+    pub fn describe_event_span(self) -> String {
         let length = format_micros(u64::from(self.event_seconds) * 1_000_000);
         if self.until == 0 {
             format!("in the last {length}")
@@ -73,6 +73,8 @@ pub struct InspectedMember {
     pub is_learner: bool,
     /// The member's `Status` response, or `None` if it is down.
     pub status: Option<api::StatusResponse>,
+    /// When the member last responded to this program, in milliseconds since the Unix epoch.
+    pub last_response_ms: Option<i64>,
     /// Recent activity. For an upstream member, this has totals but no data per key or client.
     pub activity: pb::ActivityResponse,
     /// Whether the member served the `Activity` call, which only Mainstay implements.
@@ -218,14 +220,20 @@ impl InspectedCluster {
                 member.missing_data_reason.as_ref()?
             ))
         };
-        let snapshot_note = self.snapshot.map(|_| format!("A snapshot has no {subject}."));
-        self.members.iter().filter_map(build_note).chain(snapshot_note).collect()
+        self.members.iter().filter_map(build_note).collect()
     }
 
     /// Returns a placeholder report if no member provides data on `subject`.
     pub(crate) fn no_data_report(&self, subject: &str) -> Option<DiagnosticReport> {
-        let summary =
-            format!("Only members that run Mainstay report their {subject}, and only to root.");
+        if self.snapshot.is_some() {
+            return Some(DiagnosticReport::new(format!("A snapshot has no {subject}.")));
+        }
+
+        let summary = if self.members.iter().all(|member| member.is_upstream) {
+            format!("Only members that run Mainstay report their {subject}.")
+        } else {
+            format!("No member reports its {subject}.")
+        };
         self.members
             .iter()
             .all(|member| member.missing_data_reason.is_some())

@@ -1,12 +1,11 @@
 //! Reports about which prefixes and keys use the space in the database.
 
 use bytes::Bytes;
-use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
+use mainstay_proto::mainstaypb as pb;
 use mainstay_types::format_bytes;
 
-use crate::report::{
-    DiagnosticReport, ReportCell, format_micros, fraction_of, pluralize, shell_quote,
-};
+use crate::keys::ListPage;
+use crate::report::{DiagnosticReport, ReportCell, format_micros, fraction_of, pluralize};
 use crate::{DatabaseOverview, Error, InspectedCluster, ReportSource, ReportSpan};
 
 /// Minimum observation time for a growth rate, because a database grows in a burst at startup.
@@ -19,11 +18,13 @@ const NO_HISTORY_NOTE: &str = "Upstream etcd does not report the size of the his
 pub struct StorageUsage {
     /// The total usage. Its `prefix` is the requested prefix.
     pub total: pb::UsageRow,
-    /// The usage of each nested prefix or key, largest first.
+    /// The usage of the nested prefixes and keys that were fetched, largest first.
     pub rows: Vec<pb::UsageRow>,
+    /// Where `rows` lie in the whole list.
+    pub page: ListPage,
     /// Whether history sizes are known. Upstream etcd does not report them.
     pub has_history: bool,
-    /// A warning if no quorum has confirmed the sizes.
+    /// A warning if the sizes may be out of date.
     pub staleness_warning: Option<String>,
     /// One member's activity in the last hour, from which growth is computed.
     pub cluster: InspectedCluster,
@@ -62,28 +63,66 @@ pub(crate) fn hours_until_quota_reached(cluster: &InspectedCluster) -> Option<f6
 }
 
 impl StorageUsage {
-    /// Fetches the usage under `prefix`. For an empty prefix, the rows are key groups such as
+    /// Fetches the largest rows under `prefix`. For an empty prefix, they are key groups such as
     /// `/registry/pods/`.
     ///
     /// # Errors
     /// Fails if the member does not respond or denies access to any part of the prefix.
     pub async fn fetch(source: &ReportSource, prefix: Bytes) -> Result<StorageUsage, Error> {
-        let usage = source
-            .fetch_usage(pb::UsageRequest {
-                by_group: prefix.is_empty(),
-                prefix,
-                ..Default::default()
-            })
-            .await?;
+        StorageUsage::fetch_page(source, prefix, None, 0).await
+    }
+
+    /// Like [`StorageUsage::fetch`], for at most `limit` rows that follow `after`.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`StorageUsage::fetch`].
+    pub async fn fetch_page(
+        source: &ReportSource,
+        prefix: Bytes,
+        after: Option<pb::ListPosition>,
+        limit: u32,
+    ) -> Result<StorageUsage, Error> {
+        let request = pb::UsageRequest { by_group: prefix.is_empty(), prefix, limit, after };
+        let usage = source.fetch_usage(request).await?;
         let has_history = !source.is_upstream();
         let span = ReportSpan { event_seconds: 0, ..ReportSpan::ending_now(3600, 12) };
         Ok(StorageUsage {
             total: usage.total.unwrap_or_default(),
+            page: ListPage::new(usage.skipped, usage.rows.len(), usage.count, usage.next),
             rows: usage.rows,
             has_history,
-            staleness_warning: source.staleness_warning(),
+            staleness_warning: source.list_staleness_warning().await,
             cluster: source.fetch_single_member_state(span).await,
         })
+    }
+
+    /// Fetches further pages until there are at least `row_count` rows, or all if that is 0.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`StorageUsage::fetch`].
+    pub async fn extend_to(
+        &mut self,
+        source: &ReportSource,
+        row_count: usize,
+    ) -> Result<(), Error> {
+        while let Some(after) = self.page.next_unless_filled(self.rows.len(), row_count) {
+            let prefix = self.total.prefix.clone();
+            let request = pb::UsageRequest {
+                by_group: prefix.is_empty(),
+                prefix,
+                limit: 0,
+                after: Some(after),
+            };
+            let usage = source.fetch_usage(request).await?;
+            self.page.append(ListPage::new(
+                usage.skipped,
+                usage.rows.len(),
+                usage.count,
+                usage.next,
+            ));
+            self.rows.extend(usage.rows);
+        }
+        Ok(())
     }
 
     /// Breaks the database size down into live, history, overhead and free bytes. Returns `None`
@@ -170,6 +209,9 @@ impl StorageUsage {
                 ReportCell::Percent(fraction_of(stored_bytes(usage), total_bytes)).to_text(),
                 format_bytes(total_bytes)
             ),
+            None if total_bytes > 0 => {
+                format!("{} in {key_count_text}.", format_bytes(total_bytes))
+            }
             None if self.total.prefix.is_empty() => "There are no keys.".to_owned(),
             None => {
                 format!(
@@ -200,7 +242,7 @@ impl StorageUsage {
             (!self.has_history).then_some(NO_HISTORY_NOTE),
         ];
 
-        DiagnosticReport::new(summary)
+        DiagnosticReport { summary, unfetched_rows: self.page.later_rows, ..Default::default() }
             .with_rows(
                 &["prefix", "keys", "live", "history", "last hour", "share"],
                 self.rows.iter().map(build_row),
@@ -209,116 +251,4 @@ impl StorageUsage {
             .with_notes(self.describe_db())
             .with_notes(notes.into_iter().flatten().map(str::to_owned))
     }
-}
-
-/// Lists the matching keys in the requested order.
-///
-/// # Errors
-/// Fails if the member does not respond or denies access to any part of the prefix.
-pub async fn keys_report(
-    source: &ReportSource,
-    request: pb::KeysRequest,
-) -> Result<DiagnosticReport, Error> {
-    let order = request.order();
-    let response = source.list_keys(request).await?;
-    if matches!(order, Order::Deletion | Order::Change) {
-        return Ok(changes_report(source, order, &response)
-            .await
-            .with_notes(source.staleness_warning()));
-    }
-
-    let key_count_text = pluralize(response.count, "key", "keys");
-    let summary = match (order, response.rows.first()) {
-        (_, None) => "No key matches.".to_owned(),
-        (Order::Size, Some(row)) => {
-            format!("The largest of {key_count_text} is {}.", format_bytes(row.live_bytes))
-        }
-        (Order::Version, Some(row)) => format!(
-            "The most rewritten of {key_count_text} was written {}.",
-            pluralize(row.version.unsigned_abs(), "time", "times")
-        ),
-        _ => format!("{}.", pluralize(response.count, "key matches", "keys match")),
-    };
-
-    let build_row = |row: &pb::KeyRow| {
-        let history = (!source.is_upstream()).then_some(ReportCell::Bytes(row.history_bytes));
-        vec![
-            ReportCell::Key(row.key.clone()),
-            ReportCell::Bytes(row.live_bytes),
-            history.into(),
-            ReportCell::Count(row.version.unsigned_abs()),
-            ReportCell::Revision(row.mod_revision),
-        ]
-    };
-
-    Ok(DiagnosticReport::new(summary)
-        .with_rows(
-            &["key", "live", "history", "writes", "revision"],
-            response.rows.iter().map(build_row),
-        )
-        .with_notes(source.staleness_warning()))
-}
-
-/// Lists recently changed or deleted keys, with the time and client of each change.
-async fn changes_report(
-    source: &ReportSource,
-    order: Order,
-    response: &pb::KeysResponse,
-) -> DiagnosticReport {
-    let writers =
-        source.fetch_writers(response.rows.iter().map(|row| row.mod_revision).collect()).await;
-    let build_row = |row: &pb::KeyRow| {
-        let writer = writers.iter().find(|writer| writer.revision == row.mod_revision);
-        let change = match row.version {
-            0 => "deleted",
-            1 => "created",
-            _ => "updated",
-        };
-        let time = writer.map(|writer| ReportCell::Time(writer.time));
-        let client = writer.map(|writer| writer.client.as_str());
-        vec![
-            ReportCell::Key(row.key.clone()),
-            change.into(),
-            ReportCell::Revision(row.mod_revision),
-            time.into(),
-            client.into(),
-        ]
-    };
-
-    let summary = match order {
-        Order::Deletion if source.is_upstream() => {
-            "Upstream etcd cannot list deleted keys. To list them from a snapshot of it, pass \
-             --snapshot FILE."
-                .to_owned()
-        }
-        Order::Deletion => format!(
-            "{} deleted since the last compaction.",
-            pluralize(response.count, "key was", "keys were")
-        ),
-        _ => format!("The latest changes to {}.", pluralize(response.count, "key", "keys")),
-    };
-
-    let mut deleted_row = response.rows.iter().find(|row| row.version == 0);
-    // Give the hint only if the deleted value is still readable. A compaction at the revision of
-    // the deletion keeps the tombstone but discards the value.
-    if let Some(row) = deleted_row
-        && source.get(&row.key, row.mod_revision - 1).await.is_err()
-    {
-        deleted_row = None;
-    }
-    let hint = deleted_row.map(|row| {
-        format!(
-            "To see a deleted value: etcdctl show --rev {} {}",
-            row.mod_revision - 1,
-            shell_quote(&row.key)
-        )
-    });
-
-    DiagnosticReport::new(summary)
-        .with_rows(
-            &["key", "change", "revision", "time", "client"],
-            response.rows.iter().map(build_row),
-        )
-        .with_notes(hint)
-        .with_notes(crate::history::missing_writers_note(source, response.rows.len(), &writers))
 }

@@ -186,7 +186,7 @@ pub fn hot_keys_report(cluster: &InspectedCluster) -> DiagnosticReport {
     let build_row = |TrafficSum { counts, heaviest_row }: &TrafficSum<'_>| {
         [
             vec![
-                ReportCell::Key(heaviest_row.name.clone()),
+                ReportCell::recorded_key(heaviest_row.name.clone()),
                 heaviest_row.operation.as_str().into(),
             ],
             traffic.request_stats_cells(counts),

@@ -1,5 +1,6 @@
 //! Commands that inspect the contents and activity of a cluster (docs/guides/insight.md).
 
+mod console;
 mod settings;
 mod top;
 
@@ -11,17 +12,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_cli::archive::TimestampArg;
 use mainstay_cli::insight::{
-    ConsoleArgs, DiskUsageArgs, DoctorArgs, EventsArgs, HistoryArgs, InsightCommand,
+    DiskUsageArgs, DoctorArgs, EventsArgs, HistoryArgs, InsightCommand, KeyFilterArgs,
     OfflineSnapshotArgs, ShowArgs,
 };
-use mainstay_diagnostics::storage::{self, StorageUsage};
+use mainstay_diagnostics::history::{DecodedKeyHistory, HistoryQuery};
+use mainstay_diagnostics::keys::KeyList;
+use mainstay_diagnostics::storage::StorageUsage;
 use mainstay_diagnostics::{
-    DiagnosticReport, InspectedCluster, ReportSource, ReportSpan, doctor, events, history,
-    sanitize_line, shell_quote, slow,
+    DiagnosticReport, InspectedCluster, ReportSource, ReportSpan, doctor, events, sanitize_line,
+    slow,
 };
 use mainstay_etcdutl::archive::SnapshotCopy;
-use mainstay_kube_objects::{DecodedValue, DiffLine, DiffLineKind, printable, printable_json};
+use mainstay_kube_objects::{
+    DecodedValue, DiffLine, DiffLineKind, JsonTree, printable, printable_json,
+};
 use mainstay_proto::mainstaypb::{KeysRequest, keys_request::Order};
+use mainstay_types::shell_quote_key;
 use ratatui::crossterm::style::Stylize as _;
 use serde_json::{Value, json};
 
@@ -53,7 +59,7 @@ pub(crate) async fn run(session: &Session, command: &InsightCommand) -> Result<(
             Ok(code) => Err(EtcdctlError::new(code, "")),
             Err(error) => Err(EtcdctlError { exit_code: doctor::UNKNOWN_EXIT_CODE, ..error }),
         },
-        InsightCommand::Console(args) => run_console(session, args).await,
+        InsightCommand::Console(args) => console::run(session, args).await,
         InsightCommand::Settings(args) => settings::run(session, args).await,
     }
 }
@@ -141,7 +147,7 @@ async fn run_show(session: &Session, args: &ShowArgs) -> Result<(), EtcdctlError
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
     let key = args.key.as_bytes();
     let Some(kv) = source.get(key, args.rev).await? else {
-        let hint = format!("for a deleted key try: etcdctl history {}", shell_quote(key));
+        let hint = format!("for a deleted key try: etcdctl history {}", shell_quote_key(key));
         return Err(EtcdctlError::general(format!("{} does not exist; {hint}", printable(key))));
     };
 
@@ -157,17 +163,18 @@ async fn run_show(session: &Session, args: &ShowArgs) -> Result<(), EtcdctlError
 
     if is_json_output(session) {
         let document = if args.for_apply {
-            object.to_json()
+            object.to_tree()
         } else {
-            json!({
+            let mut document = JsonTree::from(json!({
                 "key": printable(key),
                 "revision": kv.mod_revision,
                 "type": object.describe(),
                 "masked": object.is_masked(),
-                "value": object.to_json(),
-            })
+            }));
+            document.set("value", object.to_tree());
+            document
         };
-        print_line(&printable_json(&document));
+        print_line(&document.to_printable_line());
     } else if args.for_apply {
         let Some(manifest) = object.to_pretty_json() else {
             let message =
@@ -176,7 +183,8 @@ async fn run_show(session: &Session, args: &ShowArgs) -> Result<(), EtcdctlError
         };
         print_line(manifest.trim_end());
     } else {
-        print_line(object.to_text().trim_end_matches('\n'));
+        let text = object.to_text();
+        print_line(text.strip_suffix('\n').unwrap_or(&text));
     }
 
     if let Some(warning) = source.staleness_warning() {
@@ -188,9 +196,28 @@ async fn run_show(session: &Session, args: &ShowArgs) -> Result<(), EtcdctlError
     Ok(())
 }
 
+async fn print_key_list(
+    session: &Session,
+    source: &ReportSource,
+    request: KeysRequest,
+    filter: &KeyFilterArgs,
+) -> Result<(), EtcdctlError> {
+    let contains = filter.contains.as_deref().map(argument_to_bytes).unwrap_or_default();
+    let request = KeysRequest { contains, top_level: filter.top_level, ..request };
+    let list = KeyList::fetch(source, request).await?;
+
+    let mut report = list.report(source).await.limit_rows(0);
+    report.notes.extend(list.describe_how_to_see_deleted_value(source).await);
+    print_report(session, &report);
+    Ok(())
+}
+
 async fn run_history(session: &Session, args: &HistoryArgs) -> Result<(), EtcdctlError> {
     if args.deleted && !args.prefix {
         return Err(EtcdctlError::bad_args("--deleted requires --prefix"));
+    }
+    if args.filter != KeyFilterArgs::default() && !args.prefix {
+        return Err(EtcdctlError::bad_args("--contains and --top-level require --prefix"));
     }
 
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
@@ -198,12 +225,16 @@ async fn run_history(session: &Session, args: &HistoryArgs) -> Result<(), Etcdct
     if args.prefix {
         let order = if args.deleted { Order::Deletion } else { Order::Change }.into();
         let request = KeysRequest { prefix: key, order, limit: args.limit, ..Default::default() };
-        print_report(session, &storage::keys_report(&source, request).await?);
-        return Ok(());
+        return print_key_list(session, &source, request, &args.filter).await;
     }
 
-    let history =
-        history::DecodedKeyHistory::fetch(&source, key, args.limit as usize, args.reveal).await?;
+    let query = HistoryQuery {
+        key,
+        max_revision: args.rev.unwrap_or_default(),
+        limit: args.limit as usize,
+        should_reveal: args.reveal,
+    };
+    let history = DecodedKeyHistory::fetch(&source, query).await?;
     let max_diffs = if args.diff { usize::MAX } else { 0 };
     let diffs = history.revisions().take(max_diffs).map(|(entry, previous_object)| {
         let versions = entry.object.as_ref().zip(previous_object);
@@ -247,20 +278,25 @@ fn should_use_color() -> bool {
 }
 
 async fn run_du(session: &Session, args: &DiskUsageArgs) -> Result<(), EtcdctlError> {
+    if (args.sort.is_some() || args.filter != KeyFilterArgs::default()) && !args.keys {
+        return Err(EtcdctlError::bad_args("--sort, --contains and --top-level require --keys"));
+    }
+
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
     let prefix = args.prefix.as_deref().map(argument_to_bytes).unwrap_or_default();
     if args.keys {
-        let request = KeysRequest {
-            prefix,
-            order: Order::Size.into(),
-            limit: args.limit,
-            ..Default::default()
+        let order = match args.sort.as_deref() {
+            Some("name") => Order::Name,
+            Some("writes") => Order::Version,
+            _ => Order::Size,
         };
-        print_report(session, &storage::keys_report(&source, request).await?);
-        return Ok(());
+        let request =
+            KeysRequest { prefix, order: order.into(), limit: args.limit, ..Default::default() };
+        return print_key_list(session, &source, request, &args.filter).await;
     }
 
-    let storage = StorageUsage::fetch(&source, prefix).await?;
+    let mut storage = StorageUsage::fetch(&source, prefix).await?;
+    storage.extend_to(&source, args.limit as usize).await?;
     let report = storage.report().limit_rows(args.limit as usize);
     if !is_json_output(session) {
         print_line(&report.to_text());
@@ -307,41 +343,4 @@ async fn run_doctor(session: &Session, args: &DoctorArgs) -> Result<u8, EtcdctlE
     };
     print_line(&output);
     Ok(diagnosis.exit_code())
-}
-
-async fn run_console(session: &Session, args: &ConsoleArgs) -> Result<(), EtcdctlError> {
-    let (source, _snapshot_copy) = open_source_quietly(session, &args.offline).await?;
-    let source_name = args
-        .offline
-        .snapshot
-        .as_ref()
-        .map_or_else(|| session.endpoints().join(", "), |path| path.display().to_string());
-
-    let to_listen_error = |error| {
-        EtcdctlError::general(format!(
-            "the console cannot listen on port {} (--port): {error}",
-            args.port
-        ))
-    };
-    let listener = mainstay_console::listen(args.port).await.map_err(to_listen_error)?;
-    let port = listener.local_addr().map_err(to_listen_error)?.port();
-
-    let is_json = is_json_output(session);
-    if !is_json {
-        print_line(&format!(
-            "The console is read-only. Press Ctrl-C to stop it.\nFrom another machine, first \
-             run: ssh -L {port}:127.0.0.1:{port} THIS-HOST"
-        ));
-    }
-
-    let announce_link = move |link: &str| {
-        print_line(&if is_json {
-            json!({ "link": link }).to_string()
-        } else {
-            format!("This link works once: {link}")
-        })
-    };
-    mainstay_console::serve(listener, source, source_name, Box::new(announce_link))
-        .await
-        .map_err(to_listen_error)
 }

@@ -8,7 +8,7 @@ use mainstay_archive::ArchiveHealth;
 use mainstay_events::EventKind;
 use mainstay_insight::percentile;
 use mainstay_proto::etcdserverpb::AlarmType;
-use mainstay_types::format_bytes;
+use mainstay_types::{format_bytes, shell_quote_key};
 
 use self::Rule::{Many, Once, PerMember};
 use super::Severity::{Critical, Warning};
@@ -19,7 +19,9 @@ use crate::InspectedMember;
 use crate::clients::{count_empty_leases, describe_top_lease_granter};
 use crate::events;
 use crate::metrics::label_value;
-use crate::report::{ReportCell, format_count, format_micros, fraction_of, pluralize, shell_quote};
+use crate::report::{
+    ReportCell, format_count, format_local_time, format_micros, fraction_of, pluralize,
+};
 use crate::state::period_seconds;
 use crate::storage::{db_growth_bytes_per_hour, hours_until_quota_reached, stored_bytes};
 use crate::traffic::{ClusterTraffic, client_name, sum_traffic_by};
@@ -54,7 +56,7 @@ pub(super) const RULES: &[(&str, RuleInput, Rule)] = &[
     ("stuck", RuleInput::Mainstay, PerMember(check_stuck_threads)),
     ("damage", RuleInput::Mainstay, PerMember(check_damaged_pages)),
     ("undecodable", RuleInput::Values, Once(check_undecodable_values)),
-    ("member-down", RuleInput::Members, Once(check_member_down)),
+    ("member-down", RuleInput::Members, PerMember(check_member_down)),
     ("unavailable", RuleInput::Status, PerMember(check_unavailable_member)),
     ("member-behind", RuleInput::Status, PerMember(check_member_lag)),
     ("archive", RuleInput::Archive, Once(check_archive)),
@@ -165,7 +167,7 @@ impl ClusterFacts {
                     self.storage.key_or_prefix_cell(largest_row).to_text(),
                     format_percent(stored_bytes(largest_row), stored_bytes(total))
                 );
-                let next_step = format!("etcdctl du {}", shell_quote(&largest_row.prefix));
+                let next_step = format!("etcdctl du {}", shell_quote_key(&largest_row.prefix));
                 CauseAndRemedy { cause, next_step }
             }
             None => CauseAndRemedy {
@@ -356,29 +358,31 @@ fn check_undecodable_values(facts: &ClusterFacts) -> Option<Finding> {
         Critical,
         problem,
         format!("{}: {error}.", ReportCell::Key(key.clone()).to_text()),
-        format!("etcdctl history {}", shell_quote(key)),
+        format!("etcdctl history {}", shell_quote_key(key)),
     )
 }
 
-fn check_member_down(facts: &ClusterFacts) -> Option<Finding> {
-    let members = facts.cluster.members.iter();
-    let silent_members = Vec::from_iter(members.filter(|member| member.status.is_none()));
-    if silent_members.is_empty() {
+fn check_member_down(facts: &ClusterFacts, member: &InspectedMember) -> Option<Finding> {
+    if member.status.is_some() {
         return None;
     }
 
-    let names = join_distinct(silent_members.iter().map(|member| member.name.as_str()));
-    let causes = silent_members.iter().map(|member| {
-        let reason = member.missing_data_reason.as_deref().unwrap_or_default();
-        format!("{} {reason}.", member.url).trim_start().to_owned()
-    });
-    report_finding(
-        Warning,
-        format!("No response from {names}."),
-        Vec::from_iter(causes).join(" "),
-        "Check its log. If the member is lost and the others have a quorum, keep its data \
-         directory and replace it: etcdctl member remove",
-    )
+    let InspectedMember { id, name, url, .. } = member;
+    let problem = match member.last_response_ms {
+        Some(time_ms) => format!("No response from {name} since {}.", format_local_time(time_ms)),
+        None => format!("No response from {name}."),
+    };
+    let reason = member.missing_data_reason.as_deref().unwrap_or_default();
+
+    let mut next_step = format!("Check the log of {name}, and start it again.");
+    // A member can be removed only with a quorum.
+    if facts.find_member(InspectedMember::is_leader).is_some() {
+        next_step += &format!(
+            " If it is lost for good, keep its data directory and replace it: etcdctl member \
+             remove {id:x}"
+        );
+    }
+    report_finding(Warning, problem, format!("{url} {reason}.").trim_start(), next_step)
 }
 
 fn check_member_lag(facts: &ClusterFacts, member: &InspectedMember) -> Option<Finding> {
@@ -513,7 +517,7 @@ fn check_dominant_prefix(facts: &ClusterFacts) -> Option<Finding> {
         Warning,
         problem,
         cause,
-        format!("etcdctl du {}", shell_quote(&largest_row.prefix)),
+        format!("etcdctl du {}", shell_quote_key(&largest_row.prefix)),
     )
 }
 
@@ -545,7 +549,7 @@ fn check_prefix_quota(facts: &ClusterFacts) -> Vec<Finding> {
             if used_bytes >= quota_bytes { Critical } else { Warning },
             problem,
             cause,
-            format!("etcdctl du {}", shell_quote(prefix.as_bytes())),
+            format!("etcdctl du {}", shell_quote_key(prefix.as_bytes())),
         )
     });
     findings.collect()
@@ -580,7 +584,7 @@ fn check_frequently_rewritten_key(facts: &ClusterFacts) -> Vec<Finding> {
             Warning,
             problem,
             cause,
-            format!("etcdctl history {}", shell_quote(&key.heaviest_row.name)),
+            format!("etcdctl history {}", shell_quote_key(&key.heaviest_row.name)),
         )
     });
     findings.collect()
@@ -929,7 +933,7 @@ fn check_settings(facts: &ClusterFacts) -> Vec<Finding> {
             "The value was set with etcdctl settings.",
             format!(
                 "Add it to the member's flags, or run: etcdctl settings reset {}",
-                shell_quote(name.as_bytes())
+                shell_quote_key(name.as_bytes())
             ),
         )
     });

@@ -1,11 +1,12 @@
 //! The rule for a member that runs, but cannot serve (docs/design/elections.md).
 
+use mainstay_types::shell_quote;
+
 use super::Severity::Warning;
 use super::rules::report_finding;
 use super::{ClusterFacts, Finding};
 use crate::InspectedMember;
 use crate::metrics::label_value;
-use crate::report::shell_quote;
 
 /// Reports a member that cannot serve while the cluster has a leader.
 pub(super) fn check_unavailable_member(
@@ -76,7 +77,7 @@ fn report_missing_leader(
          repaired.",
         leader.name, successor.name
     );
-    let endpoint = shell_quote(leader.url.as_bytes());
+    let endpoint = shell_quote(&leader.url);
     let next_step = format!("etcdctl --endpoints {endpoint} move-leader {:x}", successor.id);
     report_finding(Warning, problem, cause, next_step)
 }

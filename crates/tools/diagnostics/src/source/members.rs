@@ -1,10 +1,11 @@
 //! Connects to each member of a cluster, and fetches its status and recent activity.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mainstay_client::{Client, ClientOptions, http_get};
+use mainstay_client::{Client, ClientOptions, ConnectError, http_get};
 use mainstay_insight::unix_now_ms;
 use mainstay_proto::{etcdserverpb as api, mainstaypb as pb};
 use parking_lot::Mutex;
@@ -29,13 +30,24 @@ pub(crate) async fn call_with_timeout<T>(
     Ok(result.map_err(|_| Status::deadline_exceeded("the request timed out"))??.into_inner())
 }
 
+/// Returns whether a member responded, but rejected the user.
+pub(super) fn is_access_denied(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument)
+}
+
 /// Connections to the members of a cluster, which are reused from one report to the next.
 pub(super) struct ClusterConnections {
     /// A client for calls that any of `endpoints` may serve.
-    pub(super) client: Client,
+    pub(super) shared_client: Client,
+    /// The client that replaces `shared_client` while that does not respond.
+    pub(super) substitute_client: Mutex<Option<Client>>,
+    /// The members of the last member list, by ID.
+    pub(super) known_members: Mutex<BTreeMap<u64, KnownMember>>,
+    /// When any member last responded, in Unix milliseconds.
+    pub(super) last_response_ms: AtomicI64,
     pub(super) timeout: Duration,
     pub(super) endpoints: Vec<String>,
-    options: ClientOptions,
+    pub(super) options: ClientOptions,
     /// Clients for individual members, by endpoint.
     connections: Mutex<BTreeMap<String, Client>>,
     /// The scrapes of upstream members, by member ID.
@@ -48,6 +60,22 @@ pub(super) struct MemberConnection {
     pub(super) endpoint: String,
     pub(super) client: Client,
     pub(super) status: api::StatusResponse,
+}
+
+impl MemberConnection {
+    pub(super) fn reaches(&self, member_id: u64) -> bool {
+        self.status.header.is_some_and(|header| header.member_id == member_id)
+    }
+}
+
+/// What earlier reports have found out about a member.
+#[derive(Clone, Default)]
+pub(super) struct KnownMember {
+    pub(super) name: String,
+    /// Where and when (in Unix milliseconds) the member last responded.
+    pub(super) last_response: Option<(String, i64)>,
+    /// The member's advertised URLs, if it did not respond the last time.
+    silent_urls: Vec<String>,
 }
 
 /// The latest metrics of an upstream member, and the activity computed from earlier scrapes.
@@ -65,7 +93,10 @@ impl ClusterConnections {
         timeout: Duration,
     ) -> ClusterConnections {
         ClusterConnections {
-            client,
+            shared_client: client,
+            substitute_client: Mutex::default(),
+            known_members: Mutex::default(),
+            last_response_ms: unix_now_ms().into(),
             timeout,
             endpoints,
             options,
@@ -74,36 +105,63 @@ impl ClusterConnections {
         }
     }
 
-    pub(super) async fn connect(&self, endpoint: &str) -> Result<MemberConnection, Status> {
-        let cached_client = self.connections.lock().remove(endpoint);
-        let client = match cached_client {
-            Some(client) => client,
-            None => Client::connect(endpoint, &self.options)
-                .await
-                .map_err(|error| Status::unavailable(error.to_string()))?,
-        };
+    /// Returns the client for calls that any member may serve.
+    pub(super) fn client(&self) -> Client {
+        self.substitute_client.lock().clone().unwrap_or_else(|| self.shared_client.clone())
+    }
 
+    pub(super) async fn connect(&self, endpoint: &str) -> Result<MemberConnection, Status> {
+        let cached_client = self.connections.lock().get(endpoint).cloned();
+        if let Some(client) = cached_client {
+            let result = self.fetch_status(endpoint, client).await;
+            let Err(status) = &result else { return result };
+
+            // The member may have restarted, or the token may have expired.
+            self.connections.lock().remove(endpoint);
+            if status.code() == Code::DeadlineExceeded {
+                return result;
+            }
+        }
+
+        // The login has no timeout of its own.
+        let client = tokio::time::timeout(self.timeout, Client::connect(endpoint, &self.options))
+            .await
+            .unwrap_or(Err(ConnectError::TimedOut))
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        let connection = self.fetch_status(endpoint, client).await?;
+        self.connections.lock().insert(endpoint.to_owned(), connection.client.clone());
+        Ok(connection)
+    }
+
+    pub(super) async fn fetch_status(
+        &self,
+        endpoint: &str,
+        client: Client,
+    ) -> Result<MemberConnection, Status> {
         let status =
             call_with_timeout(STATUS_TIMEOUT, client.maintenance().status(api::StatusRequest {}))
                 .await?;
-        // Cache the client only on success, so that a failure leads to a new connection and login.
-        self.connections.lock().insert(endpoint.to_owned(), client.clone());
+        self.last_response_ms.store(unix_now_ms(), Ordering::Relaxed);
         Ok(MemberConnection { endpoint: endpoint.to_owned(), client, status })
     }
 
     /// Lists all members by name, and connects to each. The configured endpoints are preferred to
     /// the advertised URLs, which may be unreachable through a tunnel or from a container.
-    async fn connect_to_members(
+    pub(super) async fn connect_to_members(
         &self,
     ) -> Result<Vec<(api::Member, Result<MemberConnection, Status>)>, Status> {
-        let attempts = join_all(self.endpoints.iter().map(|endpoint| self.connect(endpoint))).await;
-        let open_connections: Vec<MemberConnection> = attempts.into_iter().flatten().collect();
+        // Try the URLs of silent members at once, so that their timeouts do not add up.
+        let mut urls = self.endpoints.clone();
+        urls.extend(self.known_members.lock().values().flat_map(|known| known.silent_urls.clone()));
+        let results = join_all(urls.iter().map(|url| self.connect(url))).await;
+        let attempts = Vec::from_iter(urls.into_iter().zip(results));
 
         // An upstream learner rejects `MemberList`, so prefer a voter.
-        let client = open_connections
+        let client = attempts[..self.endpoints.len()]
             .iter()
+            .flat_map(|(_, result)| result)
             .find(|connection| !connection.status.is_learner)
-            .map_or(&self.client, |connection| &connection.client);
+            .map_or_else(|| self.client(), |connection| connection.client.clone());
         let member_list = call_with_timeout(
             self.timeout,
             client.cluster().member_list(api::MemberListRequest::default()),
@@ -111,28 +169,23 @@ impl ClusterConnections {
         .await?;
 
         let connections = join_all(
-            member_list
-                .members
-                .iter()
-                .map(|member| self.connect_to_member(member, &open_connections)),
+            member_list.members.iter().map(|member| self.connect_to_member(member, &attempts)),
         )
         .await;
         let mut members: Vec<_> = member_list.members.into_iter().zip(connections).collect();
         members.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
+        self.remember_members(&members);
         Ok(members)
     }
 
-    /// Finds `member` among `open_connections`, or else tries its advertised URLs in order.
+    /// Finds `member` among the `attempts` so far, or else tries its advertised URLs in order.
     async fn connect_to_member(
         &self,
         member: &api::Member,
-        open_connections: &[MemberConnection],
+        attempts: &[(String, Result<MemberConnection, Status>)],
     ) -> Result<MemberConnection, Status> {
-        let reaches_member = |connection: &MemberConnection| {
-            connection.status.header.is_some_and(|header| header.member_id == member.id)
-        };
-        if let Some(connection) =
-            open_connections.iter().find(|connection| reaches_member(connection))
+        let mut open_connections = attempts.iter().flat_map(|(_, result)| result);
+        if let Some(connection) = open_connections.find(|connection| connection.reaches(member.id))
         {
             return Ok(connection.clone());
         }
@@ -140,13 +193,38 @@ impl ClusterConnections {
         // A member has no client URLs until its first startup.
         let mut last_error = Status::unavailable("it has not started");
         for url in &member.client_ur_ls {
-            last_error = match self.connect(url).await {
-                Ok(connection) if reaches_member(&connection) => return Ok(connection),
+            let result = match attempts.iter().find(|(attempted_url, _)| attempted_url == url) {
+                Some((_, result)) => result.clone(),
+                None => self.connect(url).await,
+            };
+            last_error = match result {
+                Ok(connection) if connection.reaches(member.id) => return Ok(connection),
                 Ok(_) => Status::unavailable(format!("another member responds at {url}")),
                 Err(error) => error,
             };
         }
         Err(last_error)
+    }
+
+    fn remember_members(&self, members: &[(api::Member, Result<MemberConnection, Status>)]) {
+        let mut known_members = self.known_members.lock();
+        known_members.retain(|id, _| members.iter().any(|(member, _)| member.id == *id));
+        for (member, connection) in members {
+            let known = known_members.entry(member.id).or_default();
+            known.name.clone_from(&member.name);
+            known.silent_urls.clear();
+            match connection {
+                Ok(connection) => {
+                    known.last_response = Some((connection.endpoint.clone(), unix_now_ms()));
+                }
+                Err(_) => known.silent_urls.clone_from(&member.client_ur_ls),
+            }
+        }
+    }
+
+    fn last_response_ms_of(&self, member_id: u64) -> Option<i64> {
+        let known_members = self.known_members.lock();
+        known_members.get(&member_id)?.last_response.as_ref().map(|(_, time_ms)| *time_ms)
     }
 
     pub(super) async fn fetch_state(&self, span: ReportSpan) -> Result<InspectedCluster, Status> {
@@ -155,13 +233,7 @@ impl ClusterConnections {
         // Return authentication failures as errors, instead of showing the member as down.
         let mut failures =
             connections.iter().filter_map(|(_, connection)| connection.as_ref().err());
-        let is_access_denied = |status: &&Status| {
-            matches!(
-                status.code(),
-                Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument
-            )
-        };
-        if let Some(status) = failures.find(is_access_denied) {
+        if let Some(status) = failures.find(|status| is_access_denied(status)) {
             return Err(status.clone());
         }
 
@@ -173,6 +245,7 @@ impl ClusterConnections {
                 name,
                 url,
                 is_learner: entry.is_learner,
+                last_response_ms: self.last_response_ms_of(entry.id),
                 ..InspectedMember::default()
             };
             match connection {
@@ -202,25 +275,13 @@ impl ClusterConnections {
         Ok(InspectedCluster { span, members, alarms, snapshot: None })
     }
 
-    /// Fetches the status and activity of whichever member `self.client` is connected to.
+    /// Fetches the status and activity of whichever member [`Self::client`] is connected to.
     pub(super) async fn fetch_any_member(&self, span: ReportSpan) -> InspectedMember {
-        let Ok(status) = call_with_timeout(
-            STATUS_TIMEOUT,
-            self.client.maintenance().status(api::StatusRequest {}),
-        )
-        .await
-        else {
+        let endpoint = self.endpoints.first().map_or("", String::as_str);
+        let Ok(connection) = self.fetch_status(endpoint, self.client()).await else {
             return InspectedMember::default();
         };
-
-        let endpoint = self.endpoints.first().cloned().unwrap_or_default();
-        self.fetch_activity(
-            InspectedMember::default(),
-            MemberConnection { endpoint, client: self.client.clone(), status },
-            span,
-            false,
-        )
-        .await
+        self.fetch_activity(InspectedMember::default(), connection, span, false).await
     }
 
     async fn fetch_activity(
@@ -344,29 +405,5 @@ impl ClusterConnections {
         history.periods.drain(..history.periods.len().saturating_sub(SCRAPED_PERIODS_MAX));
         history.last_scrape_ms = now_ms;
         history.last_metrics = metrics.clone();
-    }
-
-    /// Fetches the time and client of each revision. Only the member that received a write knows
-    /// its client, so all members are queried.
-    pub(super) async fn fetch_writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
-        let members = self.connect_to_members().await.unwrap_or_default();
-        let connections = members.into_iter().filter_map(|(_, connection)| connection.ok());
-        let request = &pb::WritersRequest { revisions };
-        let responses = join_all(connections.map(|connection| async move {
-            call_with_timeout(self.timeout, connection.client.insight().writers(request.clone()))
-                .await
-        }))
-        .await;
-
-        let mut writers: Vec<_> = responses
-            .into_iter()
-            .flatten()
-            .flat_map(|response| response.writers)
-            .filter(|writer| writer.time > 0)
-            .collect();
-        // Keep one record per revision, preferring one that names the client.
-        writers.sort_by_key(|writer| (writer.revision, writer.client.is_empty(), writer.time));
-        writers.dedup_by_key(|writer| writer.revision);
-        writers
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_cli::insight::TopArgs;
-use mainstay_diagnostics::history::DecodedKeyHistory;
+use mainstay_diagnostics::history::{DecodedKeyHistory, HistoryQuery};
 use mainstay_diagnostics::storage::StorageUsage;
 use mainstay_diagnostics::{
     DiagnosticReport, Error, ReportSource, ReportSpan, TopView, total_request_counts,
@@ -116,10 +116,11 @@ async fn fetch_screen_data(
     let list_report = match query.detail_stack.last().cloned() {
         None => Ok(query.view.report(source, &cluster).await),
         Some(DetailView::Key(key)) => {
-            DecodedKeyHistory::fetch(source, key, 30, false).await.map(|history| history.report())
+            let query = HistoryQuery { key, limit: 30, ..HistoryQuery::default() };
+            DecodedKeyHistory::fetch(source, query).await.map(|history| history.report())
         }
         Some(DetailView::Prefix(prefix)) => {
-            StorageUsage::fetch(source, prefix).await.map(|storage| storage.report())
+            StorageUsage::fetch(source, prefix).await.map(|storage| storage.report().limit_rows(0))
         }
     };
 

@@ -229,7 +229,8 @@ fn slow_request_is_attributed_to_network_after_partition() {
         .with_relays()
         .flag("--election-timeout=5000");
     let fixture = InsightFixture::start(cluster_spec);
-    wait_for_diagnosis(&fixture, "the network of m1", || {
+    let cause = "a wait of m1 for its peers, which recorded no delay (check the network)";
+    wait_for_diagnosis(&fixture, cause, || {
         fixture.cluster.partition(&[0], &[1, 2]);
         let app_client = fixture.app_client.clone();
         let start_time = Instant::now();
