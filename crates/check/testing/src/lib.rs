@@ -12,6 +12,7 @@
 
 pub mod ca;
 mod cgroup;
+pub mod command_reference;
 mod directory;
 mod etcd_process;
 mod go_load;

@@ -31,10 +31,16 @@ pub struct CreateSecretArgs {
 #[derive(Clone, Debug, clap::Subcommand)]
 enum SecretContent {
     /// A random password, as etcd-root-password.
+    ///
+    /// Example: `mainstay-operator create-secret etcd-root password`
     Password,
     /// An RSA key that signs JWTs, as jwt-token.pem.
+    ///
+    /// Example: `mainstay-operator create-secret etcd-jwt token`
     Token,
     /// A certificate from a new CA, as tls.crt, tls.key and ca.crt.
+    ///
+    /// Example: `mainstay-operator create-secret etcd-tls certificate etcd.default.svc 127.0.0.1`
     Certificate {
         /// Host names and IP addresses for which the certificate is valid.
         #[arg(required = true)]

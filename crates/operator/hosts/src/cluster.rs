@@ -31,7 +31,8 @@ use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::terminal::print_line;
+use mainstay_types::shell_quote;
 
 use crate::host_address::HostAddress;
 use desired::DesiredCluster;
@@ -44,19 +45,27 @@ const DEFAULT_DIR: &str = "etcd-cluster";
 #[derive(Clone, Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Write the cluster file and the CA of a new cluster. Contacts no host.
+    ///
+    /// Example: `mainstay-operator cluster init --ssh-user root 10.0.0.1 10.0.0.2 10.0.0.3`
     Init(InitArgs),
     /// Make the hosts match the cluster file.
     ///
     /// Creates the cluster, installs binaries, changes settings, renews certificates, and adds,
     /// replaces and removes hosts. It checks all hosts, shows its plan and asks first. If it is
     /// interrupted, run it again.
+    ///
+    /// Example: `mainstay-operator cluster apply --replace 10.0.0.3`
     Apply(RunArgs),
     /// Save a snapshot on this machine, and verify it.
+    ///
+    /// Example: `mainstay-operator cluster backup etcd.db`
     Backup(backup::SaveBackupArgs),
     /// Replace the cluster's data with a snapshot, an archive or old data.
     ///
     /// The backup is restored and tried before any member stops. The replaced data stays on the hosts,
     /// and the command ends by printing how to go back to it.
+    ///
+    /// Example: `mainstay-operator cluster restore s3://backup/etcd --to-time -10m`
     Restore(restore::RestoreArgs),
     /// List or delete the data that the hosts have set aside.
     #[command(subcommand)]
@@ -65,12 +74,20 @@ pub enum ClusterCommand {
     ///
     /// Writes that only the lost members had are lost. First delete the hosts that are gone from
     /// the cluster file. The survivor's data is copied and tried before any member stops.
+    ///
+    /// Example: `mainstay-operator cluster recover --dry-run`
     Recover(recover::ClusterRecoverArgs),
     /// Take the cluster down, and uninstall it. Its data is set aside on each host.
+    ///
+    /// Example: `mainstay-operator cluster reset --dir drill`
     Reset(RunArgs),
     /// Rebuild a lost cluster directory from the hosts, except for the CA's key.
+    ///
+    /// Example: `mainstay-operator cluster import root@10.0.0.1`
     Import(import::ImportArgs),
     /// Only write each host's files to DIR/hosts, for a tool such as Ansible. Contacts no host.
+    ///
+    /// Example: `mainstay-operator cluster write-files`
     WriteFiles(DirectoryArgs),
     /// Serve the workstation's requests on a host.
     #[command(hide = true)]
@@ -98,13 +115,13 @@ impl DirectoryArgs {
             command += &format!(" --dir {}", self.format_dir());
         }
         if let Some(path) = &self.ca_key {
-            command += &format!(" --ca-key {}", quote(path));
+            command += &format!(" --ca-key {}", shell_quote(path));
         }
         command
     }
 
     fn format_dir(&self) -> String {
-        quote(self.dir.components().as_path())
+        shell_quote(self.dir.components().as_path())
     }
 }
 

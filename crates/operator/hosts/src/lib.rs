@@ -37,17 +37,23 @@ pub enum HostCommand {
     /// The hosts of the cluster are listed in the member's --initial-cluster. A host without a
     /// usable member waits, and logs the command that makes it create, join or recover the cluster.
     /// Data is moved aside, never deleted.
+    ///
+    /// Example: `mainstay-operator supervise -- etcd --config-file /etc/etcd/etcd.yaml`
     Supervise(Box<supervisor::SuperviseArgs>),
     /// Restart or upgrade the members of a cluster that you manage yourself, one at a time.
     ///
     /// For each member: checks that the others are healthy, transfers leadership, runs the commands
     /// on this machine with $HOST and $MEMBER set, and waits until the member serves again. Uses
     /// ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER and ETCDCTL_PASSWORD.
+    ///
+    /// Example: `mainstay-operator roll --endpoints 10.0.0.1:2379 --unit etcd`
     Roll(Box<roll::RollArgs>),
     /// Restore a snapshot as a single-member cluster for your own systemd unit on this host.
     ///
     /// Stop all other members first. The snapshot is restored and tried before the unit is stopped.
     /// The replaced data is kept, and the command ends by printing how to go back to it.
+    ///
+    /// Example: `mainstay-operator systemd-restore --dry-run /root/etcd.db`
     SystemdRestore(Box<systemd_restore::SystemdRestoreArgs>),
     /// Generate one of the Helm chart's Secrets, unless it exists. Runs in a pod.
     CreateSecret(chart_secrets::CreateSecretArgs),

@@ -20,8 +20,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
-use mainstay_local_host::terminal::{print_line, quote, to_exit_code};
+use mainstay_local_host::terminal::{print_line, to_exit_code};
 use mainstay_restore::{ArchivePoint, ConsentArgs, OldDataCommand, Risk};
+use mainstay_types::shell_quote;
 
 use host::RunbookHost;
 
@@ -34,9 +35,13 @@ pub enum KubeadmCommand {
     ///
     /// Writes DIR/snapshot_TIME.db and DIR/static_kuberesources_TIME.tar.gz, both or none.
     /// Uses the certificates in ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
+    ///
+    /// Example: `mainstay-operator cluster-backup /root/backup`
     #[command(after_help = ENVIRONMENT_HELP)]
     ClusterBackup(ClusterBackupArgs),
     /// Save and check a snapshot of kubeadm's etcd on this host.
+    ///
+    /// Example: `mainstay-operator kubeadm-backup /root/etcd.db`
     #[command(after_help = ENVIRONMENT_HELP)]
     KubeadmBackup(KubeadmBackupArgs),
     /// Turn on continuous backup for kubeadm's etcd on this host, and verify it daily.
@@ -44,20 +49,28 @@ pub enum KubeadmCommand {
     /// Restarts the member, and returns once the archive is verified. Run it on one control plane
     /// host after the other. The settings of an object store, such as its credentials, belong in
     /// /etc/kubernetes/pki/etcd/archive.env.
+    ///
+    /// Example: `mainstay-operator kubeadm-archive s3://backup/prod`
     #[command(after_help = ENVIRONMENT_HELP)]
     KubeadmArchive(KubeadmArchiveArgs),
     /// Restore a backup as a single-member cluster on this host.
     ///
     /// Stop all other members first. The backup is restored and checked before anything is stopped.
     /// The replaced data is kept, and the command ends by printing how to go back to it.
+    ///
+    /// Example: `mainstay-operator cluster-restore --archive --to-time -10m`
     #[command(after_help = ENVIRONMENT_HELP)]
     ClusterRestore(ClusterRestoreArgs),
     /// Set the data of this host's stopped member aside, so that it can join a restored cluster.
+    ///
+    /// Example: `mainstay-operator set-data-aside /var/lib/etcd`
     SetDataAside(SetDataAsideArgs),
     /// List or delete the data that restores have set aside on this host.
     #[command(subcommand)]
     OldData(OldDataCommand),
     /// Print the operator's CustomResourceDefinitions.
+    ///
+    /// Example: `mainstay-operator crds`
     Crds,
 }
 
@@ -206,7 +219,7 @@ impl ClusterRestoreArgs {
         ];
         let mut command = "cluster-restore.sh".to_owned();
         for (name, value) in flags {
-            command.extend(value.map(|value| format!(" --{name} {}", quote(value))));
+            command.extend(value.map(|value| format!(" --{name} {}", shell_quote(value))));
         }
         command
     }

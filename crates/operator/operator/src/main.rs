@@ -57,3 +57,25 @@ fn main() -> ExitCode {
         None => mainstay_kubeadm::run_operator(command_line.operator),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+    use mainstay_testing::command_reference::{assert_examples_parse, assert_page_is_current};
+
+    use super::CommandLine;
+
+    #[test]
+    fn reference_page_is_current() {
+        assert_page_is_current("operator.md", CommandLine::command());
+    }
+
+    #[test]
+    fn all_commands_have_examples_that_parse() {
+        let parse_example = |args: &[&str]| {
+            let parser = CommandLine::command().no_binary_name(true);
+            parser.try_get_matches_from(args).map_err(|error| error.to_string())
+        };
+        assert_examples_parse(&CommandLine::command(), |_| true, parse_example);
+    }
+}

@@ -16,11 +16,15 @@ use crate::{
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum OldDataCommand {
     /// List the data that was set aside, newest first. A restore accepts each name as its backup.
+    ///
+    /// Example: `mainstay-operator old-data list /srv/etcd`
     List {
         /// The member's data directory, or the directory that contains it (default: /var/lib/etcd*).
         dir: Option<PathBuf>,
     },
     /// Delete one copy for good.
+    ///
+    /// Example: `mainstay-operator old-data delete NAME --dry-run`
     Delete {
         /// The copy's name in the list.
         name: PathBuf,

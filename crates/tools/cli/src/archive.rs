@@ -13,20 +13,40 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Subcommand)]
 pub enum ArchiveCommand {
     /// List the time range that each timeline can restore, and check the one that --latest uses.
+    ///
+    /// Example: `etcdctl archive status s3://backup/etcd`
     Status(ArchiveSourceArgs),
     /// Export the state at a point in time as a snapshot file.
+    ///
+    /// The export raises the revision, as `etcdutl snapshot restore` does. It drops a NOSPACE
+    /// alarm, but keeps a CORRUPT one. The field `alarm` of its JSON output names the most severe
+    /// one that it found: `CORRUPT`, `NOSPACE`, or an empty string.
+    ///
+    /// Example: `etcdctl archive export s3://backup/etcd etcd.db --to-time -10m`
     Export(ArchiveExportArgs),
     /// List changes to keys, including those that the cluster has compacted.
+    ///
+    /// Example: `etcdctl archive changes s3://backup/etcd --since -30m --prefix /jobs/`
     Changes(ArchiveChangesArgs),
     /// Read keys as they were at a point in time.
+    ///
+    /// Example: `etcdctl archive get s3://backup/etcd /jobs/nightly --to-time -1h`
     Get(ArchiveGetArgs),
     /// Run a test restore, compare the bases, and report how long a restore takes.
+    ///
+    /// Example: `etcdctl archive verify s3://backup/etcd --dir /var/tmp`
     Verify(ArchiveVerifyArgs),
     /// Show the size of expired objects or of a timeline; with --apply, delete them.
+    ///
+    /// Example: `etcdctl archive prune s3://backup/etcd --retention 168h`
     Prune(ArchivePruneArgs),
     /// Turn the running standby of this host into a member. Stop the old cluster first.
+    ///
+    /// Example: `etcdctl archive promote --data-dir /var/lib/etcd`
     Promote(ArchivePromoteArgs),
     /// Show which keys would be reverted to an earlier state; with --apply, revert them.
+    ///
+    /// Example: `etcdctl archive undo s3://backup/etcd --to-time -10m --prefix /jobs/`
     Undo(ArchiveUndoArgs),
 }
 

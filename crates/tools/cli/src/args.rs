@@ -325,7 +325,7 @@ pub fn prepare_for_help(command: Command) -> Command {
 }
 
 fn render_help(root_command: Command, path: &[String]) -> String {
-    let mut command = prepare_for_help(root_command);
+    let mut command = show_whole_description(prepare_for_help(root_command), path);
     command.build();
     for name in path {
         command = command.find_subcommand(name).cloned().unwrap_or(command);
@@ -333,10 +333,26 @@ fn render_help(root_command: Command, path: &[String]) -> String {
     command.render_help().to_string()
 }
 
+/// Puts the whole description of the command at `path` into its short help. clap's long help would
+/// also spread each flag over three lines.
+fn show_whole_description(command: Command, path: &[String]) -> Command {
+    if let [name, rest @ ..] = path {
+        return command.mut_subcommand(name, |child| show_whole_description(child, rest));
+    }
+    match command.get_long_about().cloned() {
+        Some(description) => command.about(description).long_about(None),
+        None => command,
+    }
+}
+
 /// Renders the list of global flags that the `options` command prints.
 pub fn render_global_options<P: CliDefinition>() -> String {
     let template = "The following options can be passed to any command:\n\n{options}";
-    prepare_for_help(P::command()).help_template(template).render_help().to_string()
+    prepare_for_help(P::command())
+        .long_about(None)
+        .help_template(template)
+        .render_help()
+        .to_string()
 }
 
 /// Converts a clap error to the message and usage hint that cobra would print.

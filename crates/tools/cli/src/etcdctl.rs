@@ -16,7 +16,7 @@ use crate::etcdutl::{SnapshotFileArgs, SnapshotRestoreArgs};
 #[derive(Debug, Parser)]
 #[command(name = "etcdctl")]
 #[command(
-    after_help = "Every global option --x-y can also be set with the environment variable ETCDCTL_X_Y."
+    after_help = "Every global option is also a variable, such as ETCDCTL_DIAL_TIMEOUT for --dial-timeout."
 )]
 pub struct EtcdctlArgs {
     /// The selected command.
@@ -212,8 +212,12 @@ pub enum EtcdctlCommand {
     #[command(flatten)]
     Insight(crate::insight::InsightCommand),
     /// Show what a restore would change. Exit code 0: nothing, 1: something, 2: could not compare.
+    ///
+    /// Example: `etcdctl diff etcd.db --namespace shop`
     Diff(crate::diff::DiffArgs),
     /// Test Mainstay on a private copy of a running cluster, without writing to the cluster.
+    ///
+    /// Example: `etcdctl trial --config /etc/default/etcd --duration 10m`
     Trial(TrialArgs),
     /// Mirror keys to another cluster.
     MakeMirror(MakeMirrorArgs),
@@ -562,8 +566,12 @@ pub struct TargetVersionArgs {
 #[derive(Debug, Subcommand)]
 pub enum UpgradeCommand {
     /// Print the members' versions and anything that blocks an upgrade.
+    ///
+    /// Example: `etcdctl upgrade status`
     Status,
     /// Raise the cluster version to the version that the members run.
+    ///
+    /// Example: `etcdctl upgrade finalize`
     Finalize,
 }
 
@@ -758,8 +766,12 @@ pub enum SnapshotCommand {
     /// Write a snapshot of one endpoint to a file.
     Save(SnapshotFileArgs),
     /// Deprecated: etcdutl snapshot status.
+    ///
+    /// Example: `etcdctl snapshot status etcd.db`
     Status(SnapshotFileArgs),
     /// Deprecated: etcdutl snapshot restore.
+    ///
+    /// Example: `etcdctl snapshot restore etcd.db --data-dir /var/lib/etcd.new`
     Restore(SnapshotRestoreArgs),
 }
 

@@ -25,6 +25,9 @@ pub fn choose_recovery_term(max_term: u64, unix_time: std::time::Duration) -> u6
 }
 
 /// Operate on an etcd data directory or database file without a server.
+///
+/// If a server has the files open, a command fails after --timeout. etcdutl also runs the `archive`
+/// commands of etcdctl, except for `archive undo`, which needs a cluster.
 #[derive(Parser, Debug)]
 #[command(name = "etcdutl", next_help_heading = "Global options")]
 pub struct EtcdutlArgs {
@@ -80,21 +83,81 @@ pub enum EtcdutlCommand {
     Migrate(MigrateArgs),
     /// Check the log, the snapshots and the database file, and that they are consistent with each
     /// other.
+    ///
+    /// Without current page checksums, damaged values can pass.
+    ///
+    /// Example: `etcdutl verify --data-dir /var/lib/etcd`
     Verify(DataDirArgs),
     /// Look for data that newer versions reject.
     #[command(subcommand)]
     Check(OfflineCheckCommand),
     /// Report damage and what a repair would lose; with --apply, repair it.
+    ///
+    /// Use it for the last copy of the data, or when nothing is lost. If the other members have a
+    /// quorum, replace the member whenever a repair would lose something.
+    ///
+    /// Without --apply, it exits with 1 if it finds damage. With --apply, it keeps the originals in
+    /// `member/mainstay/damaged-TIME/`. If it is interrupted, run it again.
+    ///
+    /// Example: `etcdutl repair --data-dir /var/lib/etcd`
+    ///
+    /// # What a repair loses
+    ///
+    /// - A last log write that a crash has torn is truncated. Nothing that was acknowledged is
+    ///   lost.
+    ///
+    /// - After damage to a log record or segment (etcd 3.5 and later), the log is recreated at the
+    ///   applied index, with the consecutive later entries. Unapplied entries after the damage are
+    ///   lost, even acknowledged ones, and possibly a vote.
+    ///
+    /// - A damaged `.snap` file is replaced by an older or regenerated one. Nothing is lost.
+    ///
+    /// - If the database is missing, too old or damaged, and the log continues from its previous
+    ///   commit, its old state or the very first entry, that state is used, and the member replays
+    ///   the log. Nothing is lost.
+    ///
+    /// - Otherwise, a damaged database is rebuilt from all readable rows. The rows on damaged pages
+    ///   are lost, as are the leases and users below them.
+    ///
+    /// The command warns when it salvages rows from below a damaged branch page. Check the data in
+    /// that case, because a client's value that resembles database pages can be mistaken for lost
+    /// rows.
+    ///
+    /// It refuses, with advice, if the log is missing, if the database or its metadata is gone and
+    /// the log cannot recreate it, or if a damage marker exists without current page checksums.
+    ///
+    /// If the only voting member loses anything, its revision is raised, as by `snapshot restore`.
+    /// A member with peers that loses log entries does not vote until a leader has sent it newer
+    /// ones. One that loses rows would answer differently from its peers, so it is marked as
+    /// diverged, and does not start. In either case, use `recover` if the others cannot elect a
+    /// leader.
     Repair(RepairArgs),
     /// Recover from quorum loss: compare the surviving members; with --apply, create a
     /// single-member cluster.
+    ///
+    /// Stop all survivors, and pass their data directories. The command selects the log that Raft
+    /// would elect, and reports which entries may be missing. With --apply, it copies that
+    /// directory, raises the copy's revision as `snapshot restore` does, and removes all other
+    /// members from it. The originals are unchanged, and must never be started again.
+    ///
+    /// Unlike --force-new-cluster, it keeps the entries beyond the known commit index, because the
+    /// lost members may have committed them. It also raises the Raft term to a large number, by
+    /// which supervisors recognize data from before the recovery.
+    ///
+    /// Example: `etcdutl recover /srv/m1 /srv/m2 --to /var/lib/etcd.new`
     Recover(RecoverArgs),
     /// Print the entries of a write-ahead log.
+    ///
+    /// The packages also install this command as etcd-dump-logs.
+    ///
+    /// Example: `etcdutl dump-logs /var/lib/etcd --entry-type ConfigChange`
     DumpLogs(DumpLogsArgs),
     /// Print the rows of a database file.
+    ///
+    /// The packages also install this command as etcd-dump-db.
     #[command(subcommand)]
     DumpDb(DumpDbCommand),
-    /// Inspect the pages of a database file.
+    /// Inspect the pages of a database file, even a damaged one.
     #[command(subcommand)]
     Bbolt(BboltCommand),
     /// Print the etcdutl and API versions.
@@ -103,6 +166,8 @@ pub enum EtcdutlCommand {
     #[command(subcommand)]
     Completion(CompletionCommand),
     /// Print the flags that every command accepts.
+    ///
+    /// Example: `etcdutl options`
     Options,
 }
 
@@ -110,8 +175,64 @@ pub enum EtcdutlCommand {
 #[derive(Debug, Subcommand)]
 pub enum OfflineSnapshotCommand {
     /// Print the hash, revision, key count and size of a snapshot file.
+    ///
+    /// Then makes the checks of `snapshot restore`, and fails if the file is damaged. Unlike a
+    /// restore, it accepts a database without a checksum.
     Status(SnapshotFileArgs),
     /// Create a data directory from a snapshot file.
+    ///
+    /// The directory may exist and be a mount point, but must not contain a member's data. The
+    /// checksum, every page and every row are verified before the result is renamed into place, so
+    /// an interrupted restore can be repeated. The snapshot's alarms are kept, as by upstream etcd.
+    ///
+    /// The new cluster's ID depends on its members, its data and its revision. It therefore rejects
+    /// the old cluster's members, even with the same --initial-cluster-token, unless that cluster
+    /// came from the same restore. The members' IDs are those that upstream etcd would choose.
+    ///
+    /// Example: `etcdutl snapshot restore etcd.db --data-dir /var/lib/etcd.new`
+    ///
+    /// # Restore a member's database
+    ///
+    /// With --skip-hash-check, FILE can be `member/snap/db`. If it is still inside its data
+    /// directory, its page checksums are verified and the log in `member/wal` is applied, so the
+    /// result has every write that the member had. A damaged log is applied up to its first gap,
+    /// and the command names the missing entries. `archive get`, `archive undo` and the restores of
+    /// mainstay-operator apply the log too, whereas `snapshot status`, `hashkv` and `dump-db`
+    /// describe only the file.
+    ///
+    /// A copy of the file alone lacks the latest writes, and some bit flips in it go undetected.
+    /// The file of a member with --wal-dir also lacks them, unless you first copy that directory to
+    /// `member/wal`.
+    ///
+    /// # Raise the revision
+    ///
+    /// Clients may have seen revisions that the restored data lacks. If the cluster issued them
+    /// again, watchers would miss changes, and a transaction could succeed by comparing the
+    /// revision of a lost value. So this command, `recover`, a `repair` that loses data, `archive
+    /// export` and the restores of mainstay-operator raise the revision, and mark all earlier ones
+    /// as compacted. Watchers then list again.
+    ///
+    /// For one member, the new revision is 10,000 times the Unix time, and at least 10,000 above
+    /// the old one. If the old one is more than ten minutes ahead of that value, one billion is
+    /// added instead. For several members, one billion is always added.
+    ///
+    /// Pass `--bump-revision 0` to read old revisions in a copy of the data. Pass another number if
+    /// the clock is wrong, if a client such as Vineyard keeps revisions in 32 bits, or if the
+    /// cluster has averaged more than 10,000 writes per second since its revision was last raised.
+    ///
+    /// # Restore several members at once
+    ///
+    /// You can list several members in --initial-cluster, and restore each of them with the same
+    /// data, flags and tool. Members that were restored differently have different cluster IDs, and
+    /// log `cluster ID mismatch` instead of forming one cluster.
+    ///
+    /// Each host runs the command at its own time, so the clock cannot be used, and
+    /// --bump-revision=auto is refused. The fixed amount is too small if the cluster's revision has
+    /// been raised since the snapshot was saved, as by an earlier restore or recovery. Repeating a
+    /// restore with the same file, amount and token also repeats the cluster ID, so that a member
+    /// of the first attempt could join. Restoring one member by the clock avoids both. The amount
+    /// can also put a cluster up to 28 hours ahead of the clock, and restoring an older snapshot
+    /// during that time needs a --bump-revision that reaches past the current revision.
     Restore(SnapshotRestoreArgs),
 }
 
@@ -130,6 +251,9 @@ pub struct SnapshotFileArgs {
 #[derive(Debug, Subcommand)]
 pub enum EncryptionCommand {
     /// Decrypt a snapshot file, so that upstream etcdutl can restore it too.
+    ///
+    /// Example: `etcdutl encryption decrypt etcd.db plain.db --encryption-provider-config
+    /// keys.yaml`
     Decrypt {
         /// The encrypted file.
         from: PathBuf,
@@ -179,7 +303,7 @@ pub struct SnapshotRestoreArgs {
     /// Mark everything below the increased revision as compacted.
     #[arg(long)]
     pub mark_compacted: bool,
-    /// Storage version to write (default: that of the snapshot).
+    /// Storage version to write, from 3.5 to 3.7 (default: that of the snapshot).
     #[arg(long, value_name = "X.Y", default_value = "")]
     pub target_version: String,
 }
@@ -228,7 +352,7 @@ pub struct MigrateArgs {
     /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Target storage version.
+    /// Target storage version, from 3.5 to 3.7.
     #[arg(long, value_name = "X.Y")]
     pub target_version: String,
     /// Write the version even if the log contains incompatible entries.
@@ -257,6 +381,8 @@ pub struct DataDirArgs {
 #[derive(Debug, Subcommand)]
 pub enum OfflineCheckCommand {
     /// Check for v2 data that newer versions reject.
+    ///
+    /// Example: `etcdutl check v2store --data-dir /var/lib/etcd`
     V2store(DataDirArgs),
 }
 
@@ -325,12 +451,20 @@ pub struct DumpLogsArgs {
 #[derive(Debug, Subcommand)]
 pub enum DumpDbCommand {
     /// List the buckets.
+    ///
+    /// Example: `etcdutl dump-db list-bucket /var/lib/etcd`
     ListBucket(DbPathArgs),
     /// Print the rows of a bucket in reverse order.
+    ///
+    /// Example: `etcdutl dump-db iterate-bucket /var/lib/etcd key --decode --limit 10`
     IterateBucket(IterateBucketArgs),
     /// Print the revisions that are found on any page.
+    ///
+    /// Example: `etcdutl dump-db scan-keys /var/lib/etcd 1000`
     ScanKeys(ScanKeysArgs),
     /// Print the hash of all buckets.
+    ///
+    /// Example: `etcdutl dump-db hash /var/lib/etcd`
     Hash(DbPathArgs),
 }
 
@@ -368,20 +502,36 @@ pub struct ScanKeysArgs {
 #[derive(Debug, Subcommand)]
 pub enum BboltCommand {
     /// Check whether the pages are intact.
+    ///
+    /// Example: `etcdutl bbolt check etcd.db`
     Check(DbFileArgs),
     /// Print the page size and the meta pages.
+    ///
+    /// Example: `etcdutl bbolt info etcd.db`
     Info(DbFileArgs),
     /// List the buckets.
+    ///
+    /// Example: `etcdutl bbolt buckets etcd.db`
     Buckets(DbFileArgs),
     /// List the keys of a bucket.
+    ///
+    /// Example: `etcdutl bbolt keys etcd.db members`
     Keys(BboltKeysArgs),
     /// Print the value of a key.
+    ///
+    /// Example: `etcdutl bbolt get etcd.db cluster clusterVersion`
     Get(BboltGetArgs),
     /// List every page with its type.
+    ///
+    /// Example: `etcdutl bbolt pages etcd.db`
     Pages(DbFileArgs),
     /// Print the contents of pages.
+    ///
+    /// Example: `etcdutl bbolt page etcd.db 0 1`
     Page(BboltPageArgs),
     /// Print how full the pages are.
+    ///
+    /// Example: `etcdutl bbolt stats etcd.db`
     Stats(DbFileArgs),
 }
 

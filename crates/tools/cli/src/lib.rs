@@ -1,9 +1,9 @@
 //! Command-line definitions of `etcd`, `etcdctl` and `etcdutl`, and Go-compatible formatting.
 //!
 //! The clap types in [`etcd`], [`etcdctl`] and [`etcdutl`] are the single source for argument
-//! parsing, help, shell completions and man pages, so the doc comments of their flags and commands
-//! are visible to users. This crate does not execute commands, and must not depend on the client,
-//! the server or the storage crates.
+//! parsing, help, shell completions, man pages and the reference, so the doc comments of their flags
+//! and commands are visible to users. This crate does not execute commands, and must not depend on
+//! the client, the server or the storage crates.
 //!
 //! Start reading at [`args`], which adapts clap to the syntax that upstream's tools accept.
 

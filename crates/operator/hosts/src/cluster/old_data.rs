@@ -19,8 +19,12 @@ use super::spec::CLUSTER_FILE;
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum ClusterOldDataCommand {
     /// List the data that the hosts have set aside, newest first. `cluster restore` accepts each name.
+    ///
+    /// Example: `mainstay-operator cluster old-data list`
     List(HostsArgs),
     /// Delete one name's copies on all hosts for good.
+    ///
+    /// Example: `mainstay-operator cluster old-data delete NAME --dry-run`
     Delete {
         /// A name from the list.
         name: String,

@@ -4,6 +4,7 @@ use std::assert_matches;
 use std::os::unix::ffi::OsStrExt as _;
 
 use clap::CommandFactory as _;
+use mainstay_testing::command_reference::{assert_examples_parse, assert_page_is_current};
 
 use super::*;
 use crate::etcd::EtcdCommand;
@@ -48,6 +49,30 @@ fn command_definitions_pass_clap_debug_asserts() {
         apply_pflag_syntax(root_command.clone()).debug_assert();
         prepare_for_help(root_command).debug_assert();
     }
+}
+
+#[test]
+fn reference_pages_are_current() {
+    assert_page_is_current("etcdctl.md", prepare_for_help(EtcdctlArgs::command()));
+    assert_page_is_current("etcdutl.md", prepare_for_help(EtcdutlArgs::command()));
+}
+
+#[test]
+fn commands_that_upstream_lacks_have_examples_that_parse() {
+    fn check_examples<P: CliDefinition>() {
+        let is_ours =
+            |name: &str| P::MAINSTAY_ONLY_COMMANDS.iter().any(|ours| name.starts_with(ours));
+        let parse_example = |args: &[&str]| {
+            let args: Vec<OsString> = args.iter().map(OsString::from).collect();
+            let (_, matches) =
+                parse_with_matches::<P>(&args).map_err(|error| format!("{error:?}"))?;
+            Ok(matches)
+        };
+        assert_examples_parse(&P::command(), is_ours, parse_example);
+    }
+
+    check_examples::<EtcdctlArgs>();
+    check_examples::<EtcdutlArgs>();
 }
 
 #[test]
@@ -161,6 +186,7 @@ fn help_is_returned_for_help_flag_or_missing_subcommand() {
         ("member nonsense", "promote"),
         ("help mem add", "--learner "),
         ("-h get", "--keys-only "),
+        ("du --help", "Example: `etcdctl du "),
     ] {
         let Err(ParseArgsError::Help(help)) = parse::<EtcdctlArgs>(&split_args(command_line))
         else {
