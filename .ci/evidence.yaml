@@ -1,5 +1,5 @@
-# The long checks. `cargo xtask evidence` runs them in this order, and generates
-# docs/development/evidence.md.
+# The long checks. `cargo xtask evidence` runs them in this order. For a release, it copies their texts
+# to docs/development/evidence-plan.json, from which it generates docs/development/evidence.md.
 #
 #   name     selects the check on the command line
 #   claim    what a pass shows, in words that an operator of etcd knows
@@ -7,12 +7,14 @@
 #   needs    keys of `requirements`. If the command of one fails, the check is shown as not run
 #   work     for each unit, in the plural, a regular expression for the output. A match counts as the
 #            number in its first group, or else as one. A check fails if the count of any unit is zero
+#   repeat_if_changed
+#            paths of frozen code. A pass also counts for later versions, until one of them changes
 #
 # A check should take at most about 100 minutes on two cores, so that an interruption loses little.
 # The texts must not state results, because nothing would update them.
 
 introduction: |
-  This page helps you decide whether to trust Mainstay with your data. It lists the long checks that run before a release, in addition to the [tests of every change](testing.md#what-ci-runs). It is generated from [the record of their runs](evidence.jsonl), including those that failed. A check whose command has changed since its last run counts as not run.
+  This page helps you decide whether to trust Mainstay with your data. It lists the long checks that ran before the latest release, in addition to the [tests of every change](testing.md#what-ci-runs). It is generated from [the record of their runs](evidence.jsonl), including those that failed.
 
 gaps: |
   - **Production.** No production use is known, and we ran every check ourselves, including the suites of other projects.
@@ -22,7 +24,7 @@ gaps: |
   - **Cloud storage.** Backups to Amazon S3, Google Cloud Storage and NFS are untested.
   - **Other Kubernetes hosts.** The operator is [not tested](../kubernetes/operator.md#tests) with systemd, cgroup v2 or an upgrade to another version of Kubernetes.
 
-  Other pages list [the code that tests miss](coverage.md), and [the cases that the simulator does not reach](../../crates/check/sim/BUGS.md#cases-that-the-seeds-do-not-reach).
+  Another page lists [the cases that the simulator does not reach](../../crates/check/sim/BUGS.md#cases-that-the-seeds-do-not-reach).
 
 instructions: |
   Use a disposable machine, because the checks install tools. Most need root on Debian 12, Rust, Go 1.27, Java 25, Maven 3.10, Node.js 26, Python 3.15, `micromamba` and up to 8 GB of memory. In a clone with the full Git history, name a check from the last column of a table:
@@ -31,7 +33,7 @@ instructions: |
   cargo xtask evidence kills
   ```
 
-  This runs the check on your commit, and updates your copy of this page. A check that reports no work fails.
+  This runs the check on your commit, prints the result, and appends it to your copy of the record. A check that reports no work fails.
 
   To test the same code as we did, check out the commit that is listed below, and run the command. `.ci/shipped` builds the binaries of a release, and prints their checksum. Durations include any compilation, and are longer where checks ran side by side.
 
@@ -198,7 +200,7 @@ sections:
         needs: *tools
         work: *tests
       - name: attacks
-        claim: The known [attacks](attacks.md) fail
+        claim: The known [attacks](../../crates/check/end-to-end/attacks.md) fail
         command: ".ci/shipped .ci/test soak --test end-to-end attacks::"
         needs: *tools
         work: *tests
@@ -281,6 +283,11 @@ sections:
         command: .ci/hosts kills
         needs: *hosts
         work: *assertions
+      - name: hosts-recoveries
+        claim: The recovery of a quorum keeps the latest survivor's writes, and can be aborted, or killed at each step
+        command: .ci/hosts recoveries
+        needs: *hosts
+        work: *assertions
       - name: hosts-mistakes
         claim: An administrator's mistakes lose no data
         command: .ci/shipped .ci/hosts mistakes
@@ -300,7 +307,7 @@ sections:
   - title: Operator and Helm chart
     authors: Ours, on real Kubernetes
     text: |
-      [These scenarios](../kubernetes/operator.md#tests) run on hosts with kubeadm 1.34, kubelets and containerd. They need cgroup v1.
+      These scenarios run on hosts with kubeadm 1.34, kubelets and containerd. They need cgroup v1. The operator gets only fixes, so most of its checks are repeated only if its own code has changed.
     checks:
       - name: chart
         claim: The Helm chart keeps writes across resizing, upgrades and restores
@@ -332,32 +339,45 @@ sections:
         command: .ci/shipped .ci/test operator three_hosts
         needs: *kubeadm
         work: *scenarios
+        repeat_if_changed: &operator
+          - crates/check/kubeadm-testbed/src
+          - crates/check/kubeadm-testbed/tests
+          - crates/operator/kubeadm
+          - crates/operator/operator
+          - crates/operator/operator-plan
+          - crates/operator/restore
+          - deploy/mainstay-operator.yaml
       - name: archive-and-keys
         claim: A restore reaches back to before a rotation of the encryption keys
         command: .ci/shipped .ci/test operator archive_and_keys
         needs: *kubeadm
         work: *scenarios
+        repeat_if_changed: *operator
       - name: undo-encryption
         claim: Going back after a restore brings the encryption keys back, and works on three nodes
         command: .ci/shipped .ci/test operator going_back go_back
         needs: *kubeadm
         work: *scenarios
+        repeat_if_changed: *operator
       - name: rollouts-killed
         claim: Rollouts lose no write while hosts fail and the operator is killed at each step
         # This test and the next have twins without kills, which make the same assertions.
         command: .ci/test operator rollouts_and_faults_killed
         needs: *kubeadm
         work: *scenarios
+        repeat_if_changed: *operator
       - name: keys-killed
         claim: Secrets stay readable across key rotations, a restore and a lost host, while the operator is killed at each step
         command: .ci/test operator keys_and_recovery_killed
         needs: *kubeadm
         work: *scenarios
+        repeat_if_changed: *operator
       - name: secrets
         claim: 10,000 Secrets are encrypted and stay readable, while the operator is killed ten times
         command: .ci/shipped .ci/test operator many_secrets_are_encrypted_and
         needs: *kubeadm
         work: *scenarios
+        repeat_if_changed: *operator
 
   - title: Other tests and benchmarks
     authors: Ours

@@ -3,9 +3,13 @@
 //! Each finished run is appended to [`RUNS_PATH`], so an interruption loses only the current check,
 //! and a later pass does not hide a failure or the output that explains it. After such a pass, the
 //! command keeps failing until a maintainer has recorded the cause.
+//!
+//! The page describes the latest release, from the [`ReleasePlan`] and the runs of that release.
+//! Neither changes while the version ends in `-dev`, so the table is free to move on.
 
 mod checks;
 mod page;
+mod plan;
 mod runs;
 #[cfg(test)]
 mod tests;
@@ -19,12 +23,15 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use regex::{NoExpand, Regex};
 
 use checks::{Check, CheckTable};
+use plan::ReleasePlan;
 use runs::{Cause, Culprit, Outcome, Run};
 
 const TABLE_PATH: &str = ".ci/evidence.yaml";
 const RUNS_PATH: &str = "docs/development/evidence.jsonl";
+const PLAN_PATH: &str = "docs/development/evidence-plan.json";
 const PAGE_PATH: &str = "docs/development/evidence.md";
 const LOG_DIR: &str = "target/evidence";
 /// Start of the line in which `.ci/shipped` prints the checksum of the binaries.
@@ -35,11 +42,14 @@ const LAST_LINES_KEPT: usize = 30;
 const PANIC_LINES_KEPT: usize = 5;
 /// Number of characters that are kept of each line.
 const LINE_CHARS_KEPT: usize = 400;
+/// Variables that name directories of this machine. One that may be inside another comes first.
+const DIRECTORY_VARIABLES: [&str; 6] =
+    ["CARGO_TARGET_DIR", "MAINSTAY_PEERS", "CARGO_HOME", "RUSTUP_HOME", "TMPDIR", "HOME"];
 
 /// The arguments of `evidence`.
 #[derive(Args, Default)]
 pub(crate) struct EvidenceArgs {
-    /// Checks to run even if they have passed (default: all that have not passed).
+    /// Checks to run even if they have passed (default: all that have not passed with this version).
     #[arg(value_name = "CHECK")]
     names: Vec<String>,
     /// Only generate the page.
@@ -57,11 +67,11 @@ pub(crate) struct EvidenceArgs {
     cause: Option<String>,
 }
 
-/// Implements `cargo xtask evidence` for the repository at `root`.
+/// Implements `cargo xtask evidence` for the repository at `root`, which has `version`.
 ///
 /// Fails unless every selected check passes, but first runs all of them. Also fails if a check has
 /// passed after a failure that nobody has explained.
-pub(crate) fn run(root: &Path, args: &EvidenceArgs) -> anyhow::Result<()> {
+pub(crate) fn run(root: &Path, version: &str, args: &EvidenceArgs) -> anyhow::Result<()> {
     let table = CheckTable::load(&root.join(TABLE_PATH))?;
     if args.list {
         let names = list_runnable_checks(root, &table)?;
@@ -69,32 +79,48 @@ pub(crate) fn run(root: &Path, args: &EvidenceArgs) -> anyhow::Result<()> {
         return Ok(());
     }
 
+    if !version.ends_with("-dev") {
+        ReleasePlan::new(version, &table).save(&root.join(PLAN_PATH))?;
+    }
+
     let runs_path = root.join(RUNS_PATH);
     if let (Some(culprit), Some(sentence)) = (args.bug_in, &args.cause) {
         let cause = Cause { culprit, sentence: sentence.clone() };
         for name in &args.names {
-            runs::explain_failures(&runs_path, name, &cause)?;
+            runs::explain_failures(&runs_path, version, name, &cause)?;
         }
         return write_page(root, &table);
     }
 
     write_page(root, &table)?;
     if !args.no_run {
-        run_checks(root, &table, &args.names)?;
+        run_checks(root, version, &table, &args.names)?;
     }
-    runs::require_causes(&runs::load(&runs_path)?)
+    runs::require_causes(&runs::load_version(&runs_path, version)?)
 }
 
-fn run_checks(root: &Path, table: &CheckTable, names: &[String]) -> anyhow::Result<()> {
+fn run_checks(
+    root: &Path,
+    version: &str,
+    table: &CheckTable,
+    names: &[String],
+) -> anyhow::Result<()> {
     let runs_path = root.join(RUNS_PATH);
-    let selected_checks = select_checks(table, names, &runs::load(&runs_path)?)?;
+    let selected_checks = select_checks(table, names, &runs::load_version(&runs_path, version)?)?;
     if selected_checks.is_empty() {
-        eprintln!("All checks have passed. To repeat them, name them or delete {RUNS_PATH}.");
+        eprintln!("All checks have passed with version {version}. To repeat them, name them.");
     }
 
     let mut unproven_names = Vec::new();
     for check in selected_checks {
-        let run = run_check(root, table, check)?;
+        let run = if names.is_empty()
+            && let Some(earlier_run) = find_reusable_run(root, check)?
+        {
+            eprintln!("{}: its code has not changed since {}", check.name, earlier_run.commit);
+            Run { reused_for: Some(version.to_owned()), ..earlier_run }
+        } else {
+            run_check(root, version, table, check)?
+        };
         runs::append(&runs_path, &run)?;
         write_page(root, table)?;
 
@@ -144,17 +170,37 @@ fn select_checks<'a>(
 
     let find_check = |name: &String| {
         let check = table.checks().find(|check| check.name == *name);
-        check.with_context(|| format!("there is no check {name}; {PAGE_PATH} lists the names"))
+        check.with_context(|| format!("there is no check {name}; {TABLE_PATH} lists the names"))
     };
     names.iter().map(find_check).collect()
 }
 
-fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<Run> {
+/// Returns the newest run of a check with `repeat_if_changed`, if it passed and none of those paths
+/// has changed since.
+fn find_reusable_run(root: &Path, check: &Check) -> anyhow::Result<Option<Run>> {
+    let runs = runs::load(&root.join(RUNS_PATH))?;
+    let Some(run) = runs::find_newest(&runs, &check.row()) else { return Ok(None) };
+    if check.repeat_if_changed.is_empty() || run.outcome != Outcome::Passed {
+        return Ok(None);
+    }
+
+    let commit = read_clean_commit(root)?;
+    // Each release puts its version in the manifests, which does not change what they do.
+    let version_line = "--ignore-matching-lines=image: .*-mainstay[0-9]";
+    let mut diff_args = vec!["diff", version_line, &run.commit, &commit, "--"];
+    diff_args.extend(check.repeat_if_changed.iter().map(String::as_str));
+    // A clone that lacks the old commit cannot tell, and repeats the check.
+    let is_unchanged = run_git(root, &diff_args).is_ok_and(|diff| diff.is_empty());
+    Ok(is_unchanged.then(|| run.clone()))
+}
+
+fn run_check(root: &Path, version: &str, table: &CheckTable, check: &Check) -> anyhow::Result<Run> {
     let mut run = Run {
         name: check.name.clone(),
         command: check.command.clone(),
         commit: read_clean_commit(root)?,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: version.to_owned(),
+        reused_for: None,
         date: jiff::Timestamp::now().strftime("%F").to_string(),
         processors: std::thread::available_parallelism()?.get(),
         checksum: None,
@@ -190,9 +236,26 @@ fn run_check(root: &Path, table: &CheckTable, check: &Check) -> anyhow::Result<R
         run.outcome = Outcome::Passed;
     }
     if run.outcome.is_failure() {
-        run.output = excerpt_failure(&log);
+        run.output = excerpt_failure(&hide_local_directories(root, &log)?);
     }
     Ok(run)
+}
+
+/// Replaces the directories of this machine in `log`, because the record is published.
+fn hide_local_directories(root: &Path, log: &str) -> anyhow::Result<String> {
+    let mut replacements = vec![(fs::canonicalize(root)?, ".".to_owned())];
+    for name in DIRECTORY_VARIABLES {
+        replacements.extend(std::env::var_os(name).map(|dir| (dir.into(), format!("${name}"))));
+    }
+    replacements.retain(|(dir, _)| dir.is_absolute() && dir.file_name().is_some());
+
+    let mut log = log.to_owned();
+    for (dir, replacement) in replacements {
+        let dir = dir.components().as_path().to_string_lossy();
+        let whole_path = Regex::new(&format!(r"\B{}\b", regex::escape(&dir)))?;
+        log = whole_path.replace_all(&log, NoExpand(&replacement)).into_owned();
+    }
+    Ok(log)
 }
 
 /// Returns the last lines of `log`, preceded by its first panic. A test's message is often followed
@@ -230,8 +293,10 @@ fn shell_command(root: &Path, script: &str) -> Command {
 
 /// Returns the hash of the current commit. Fails if files other than the results differ from it.
 fn read_clean_commit(root: &Path) -> anyhow::Result<String> {
-    let exclusions = [RUNS_PATH, PAGE_PATH].map(|path| format!(":!{path}"));
-    let changes = run_git(root, &["status", "--short", "--", &exclusions[0], &exclusions[1]])?;
+    let exclusions = [RUNS_PATH, PLAN_PATH, PAGE_PATH].map(|path| format!(":!{path}"));
+    let mut status_args = vec!["status", "--short", "--"];
+    status_args.extend(exclusions.iter().map(String::as_str));
+    let changes = run_git(root, &status_args)?;
     ensure!(changes.is_empty(), "evidence comes from a commit; commit or stash:\n{changes}");
     run_git(root, &["rev-parse", "--short=8", "HEAD"])
 }
@@ -243,6 +308,11 @@ fn run_git(root: &Path, args: &[&str]) -> anyhow::Result<String> {
 }
 
 fn write_page(root: &Path, table: &CheckTable) -> anyhow::Result<()> {
-    let runs = runs::load(&root.join(RUNS_PATH))?;
-    fs::write(root.join(PAGE_PATH), page::render(table, &runs)).context(PAGE_PATH)
+    fs::write(root.join(PAGE_PATH), render_page(root, table)?).context(PAGE_PATH)
+}
+
+fn render_page(root: &Path, table: &CheckTable) -> anyhow::Result<String> {
+    let plan = ReleasePlan::load(&root.join(PLAN_PATH))?;
+    let runs = runs::load_version(&root.join(RUNS_PATH), &plan.release)?;
+    Ok(page::render(table, &plan, &runs))
 }

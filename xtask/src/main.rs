@@ -59,7 +59,7 @@ fn main() -> ExitCode {
         Task::Codegen { check } => run_codegen(if check { &["--check"] } else { &[] }),
         Task::Tidy => tidy::run(),
         Task::Verify => verify(),
-        Task::Evidence(args) => evidence::run(Path::new("."), &args),
+        Task::Evidence(args) => evidence::run(Path::new("."), env!("CARGO_PKG_VERSION"), &args),
         Task::Programs { flags, failpoints } => packages::build_binaries(&flags, failpoints),
         Task::Image(flags) => packages::build_image(&flags),
         Task::Deb(flags) => packages::build_debs(&flags),

@@ -18,7 +18,7 @@ static CLAP_FLAG: LazyLock<Regex> = LazyLock::new(|| {
 
 /// Files that cite names without defining them, although they are not documents.
 const CITING_PATHS: [&str; 3] =
-    [".ci/evidence.yaml", "docs/development/evidence.jsonl", "xtask/src/citations/"];
+    [".ci/evidence.yaml", "docs/development/evidence", "xtask/src/citations/"];
 
 /// Something that is cited but does not exist.
 pub(super) struct DeadCitation {

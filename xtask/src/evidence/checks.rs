@@ -19,21 +19,21 @@ pub(super) struct CheckTable {
     pub(super) instructions: String,
     /// For each requirement, a shell command that succeeds if the machine meets it.
     pub(super) requirements: BTreeMap<String, String>,
-    pub(super) sections: Vec<Section>,
+    pub(super) sections: Vec<Section<Check>>,
 }
 
 /// A group of checks under one heading.
-#[derive(Deserialize)]
+#[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Section {
+pub(super) struct Section<C> {
     pub(super) title: String,
     /// Who has written the tests.
     pub(super) authors: String,
     pub(super) text: String,
-    pub(super) checks: Vec<Check>,
+    pub(super) checks: Vec<C>,
 }
 
-/// One row of the page.
+/// A long check, and how to run it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Check {
@@ -45,10 +45,22 @@ pub(super) struct Check {
     pub(super) needs: Vec<String>,
     /// For each unit of work, a regular expression that finds it in the output.
     work: BTreeMap<String, String>,
+    /// If there are paths here, a pass counts for later versions until one of them changes.
+    #[serde(default)]
+    pub(super) repeat_if_changed: Vec<String>,
+}
+
+/// What the page shows of a [`Check`].
+#[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CheckRow {
+    pub(super) name: String,
+    pub(super) claim: String,
+    pub(super) command: String,
 }
 
 /// An amount of work, such as 500 kills.
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(super) struct WorkAmount {
     pub(super) count: u64,
     pub(super) unit: String,
@@ -84,6 +96,14 @@ impl CheckTable {
 }
 
 impl Check {
+    pub(super) fn row(&self) -> CheckRow {
+        CheckRow {
+            name: self.name.clone(),
+            claim: self.claim.clone(),
+            command: self.command.clone(),
+        }
+    }
+
     /// Counts the work that `log` shows. A match counts as the number in its first group, or as
     /// one if it has no group.
     pub(super) fn count_work(&self, log: &str) -> anyhow::Result<Vec<WorkAmount>> {

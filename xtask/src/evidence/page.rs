@@ -5,24 +5,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::TABLE_PATH;
-use super::checks::{Check, CheckTable, Section, WorkAmount};
+use super::PLAN_PATH;
+use super::checks::{CheckRow, CheckTable, Section, WorkAmount};
+use super::plan::ReleasePlan;
 use super::runs::{self, Cause, Culprit, Outcome, Run};
 
-/// Returns the page, which shows the newest run of each check, and every failure.
-pub(super) fn render(table: &CheckTable, runs: &[Run]) -> String {
+/// Returns the page, which shows the newest run of each check in `plan`, and every failure. `table`
+/// provides only the text that is true of every release.
+pub(super) fn render(table: &CheckTable, plan: &ReleasePlan, runs: &[Run]) -> String {
     let mut blocks = vec![
         "# Evidence".to_owned(),
-        format!("<!-- `cargo xtask evidence` generates this page from {TABLE_PATH}. -->"),
+        format!(
+            "<!-- `cargo xtask evidence` generates this page from {PLAN_PATH} and the runs. -->"
+        ),
         table.introduction.trim_end().to_owned(),
-        render_summary(table, runs),
-        render_overview(table, runs),
+        render_summary(plan, runs),
+        render_overview(plan, runs),
         "## What is not covered".to_owned(),
-        table.gaps.trim_end().to_owned(),
+        plan.gaps.trim_end().to_owned(),
         "## Failures".to_owned(),
         render_failures(runs),
     ];
-    for section in &table.sections {
+    for section in &plan.sections {
         let rows = section.checks.iter().map(|check| render_row(check, runs));
         blocks.push(format!("## {}", section.title));
         blocks.push(section.text.trim_end().to_owned());
@@ -31,15 +35,16 @@ pub(super) fn render(table: &CheckTable, runs: &[Run]) -> String {
 
     blocks.push("## Repeat a check".to_owned());
     blocks.push(table.instructions.trim_end().to_owned());
-    blocks.push(render_commands(table, runs));
+    blocks.push(render_commands(plan, runs));
     blocks.join("\n\n") + "\n"
 }
 
 /// Says how many checks have passed, and which code they tested.
-fn render_summary(table: &CheckTable, runs: &[Run]) -> String {
-    let results: Vec<_> = table.checks().filter_map(|check| find_result(runs, check)).collect();
-    let total = table.checks().count();
-    let counts = format!("**Of {total} checks, {}.**", count_outcomes(&results, total));
+fn render_summary(plan: &ReleasePlan, runs: &[Run]) -> String {
+    let results: Vec<_> = plan.checks().filter_map(|check| find_result(runs, check)).collect();
+    let total = plan.checks().count();
+    let outcomes = count_outcomes(&results, total);
+    let counts = format!("**Of the {total} checks of Mainstay {}, {outcomes}.**", plan.release);
 
     let dates: BTreeSet<_> = results.iter().map(|run| &run.date).collect();
     let (Some(first_date), Some(last_date)) = (dates.first(), dates.last()) else {
@@ -52,7 +57,7 @@ fn render_summary(table: &CheckTable, runs: &[Run]) -> String {
     let processors = join_distinct(results.iter().map(|run| run.processors));
     let shipped_count = results.iter().filter(|run| run.checksum.is_some()).count();
     format!(
-        "{counts} The results are from {commits} of Mainstay {versions}, and say nothing about \
+        "{counts} The results are from {commits} of version {versions}, and say nothing about \
          later changes to it or its tests. The runs took {duration} on {processors} processors, \
          from {first_date} to {last_date}. Of these runs, {shipped_count} tested optimized \
          binaries like those of a release, and the others tested debug builds."
@@ -60,8 +65,8 @@ fn render_summary(table: &CheckTable, runs: &[Run]) -> String {
 }
 
 /// Returns a table with one row for each section.
-fn render_overview(table: &CheckTable, runs: &[Run]) -> String {
-    let render_section = |section: &Section| {
+fn render_overview(plan: &ReleasePlan, runs: &[Run]) -> String {
+    let render_section = |section: &Section<CheckRow>| {
         let results: Vec<_> =
             section.checks.iter().filter_map(|check| find_result(runs, check)).collect();
         let mut anchor = section.title.to_lowercase().replace(' ', "-");
@@ -69,7 +74,7 @@ fn render_overview(table: &CheckTable, runs: &[Run]) -> String {
         let link = format!("[{}](#{anchor})", section.title);
         [link, section.authors.clone(), count_outcomes(&results, section.checks.len())]
     };
-    render_table(["Area", "Whose tests", "Checks"], table.sections.iter().map(render_section))
+    render_table(["Area", "Whose tests", "Checks"], plan.sections.iter().map(render_section))
 }
 
 /// Describes `total` checks, as in "5 passed, 1 not run". Only some of them may have `results`.
@@ -104,7 +109,7 @@ fn render_failures(runs: &[Run]) -> String {
         [culprit.to_owned(), sentence.to_owned(), count.to_string(), (*name).clone()]
     });
     let table = render_table(["Bug in", "What happened", "Failed runs", "Check"], rows);
-    format!("These are all failures in the record, which starts anew for each release.\n\n{table}")
+    format!("These are all failures in the runs for this release.\n\n{table}")
 }
 
 fn describe_cause(cause: Option<&Cause>) -> [&str; 2] {
@@ -117,13 +122,16 @@ fn describe_cause(cause: Option<&Cause>) -> [&str; 2] {
     [culprit, &cause.sentence]
 }
 
-fn render_row(check: &Check, runs: &[Run]) -> [String; 4] {
+fn render_row(check: &CheckRow, runs: &[Run]) -> [String; 4] {
     let Some(run) = runs::find_newest(runs, check) else {
         return [check.claim.clone(), String::new(), "**Not run**".to_owned(), check.name.clone()];
     };
 
     let has_failed = runs.iter().any(|run| run.name == check.name && run.outcome.is_failure());
     let result = match &run.outcome {
+        Outcome::Passed if run.reused_for.is_some() => {
+            format!("Passed with {}; not repeated", run.version)
+        }
         Outcome::Passed if has_failed => "Passed, [after failing](#failures)".to_owned(),
         Outcome::Passed => "Passed".to_owned(),
         outcome => format!("**{outcome}**"),
@@ -134,12 +142,12 @@ fn render_row(check: &Check, runs: &[Run]) -> [String; 4] {
 }
 
 /// Returns a folded shell block with the command of each check, and where its result comes from.
-fn render_commands(table: &CheckTable, runs: &[Run]) -> String {
-    let render_command = |check: &Check| {
+fn render_commands(plan: &ReleasePlan, runs: &[Run]) -> String {
+    let render_command = |check: &CheckRow| {
         let origin = find_result(runs, check).map_or("not run".to_owned(), describe_origin);
         format!("# {}: {origin}\n{}", check.name, check.command)
     };
-    let commands: Vec<_> = table.checks().map(render_command).collect();
+    let commands: Vec<_> = plan.checks().map(render_command).collect();
     format!(
         "<details>\n<summary>The command, commit and duration of each check</summary>\n\n\
          ```sh\n{}\n```\n\n</details>",
@@ -156,7 +164,7 @@ fn describe_origin(run: &Run) -> String {
 }
 
 /// Returns the newest run of `check` that could start.
-fn find_result<'a>(runs: &'a [Run], check: &Check) -> Option<&'a Run> {
+fn find_result<'a>(runs: &'a [Run], check: &CheckRow) -> Option<&'a Run> {
     runs::find_newest(runs, check).filter(|run| !matches!(run.outcome, Outcome::Needs(_)))
 }
 

@@ -1,4 +1,5 @@
-//! The file of finished runs, which has one JSON object per line, oldest first.
+//! The file of finished runs, which has one JSON object per line, oldest first. It keeps the runs
+//! of every version.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,16 +11,19 @@ use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use super::checks::{Check, WorkAmount};
+use super::checks::{Check, CheckRow, WorkAmount};
 
 /// One attempt to run a check.
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(super) struct Run {
     pub(super) name: String,
     pub(super) command: String,
     pub(super) commit: String,
     /// Mainstay's version at that commit.
     pub(super) version: String,
+    /// In a copy of an earlier run, the version for which the check did not have to be repeated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) reused_for: Option<String>,
     pub(super) date: String,
     pub(super) processors: usize,
     /// Checksum of the binaries, if `.ci/shipped` has built them.
@@ -37,6 +41,10 @@ pub(super) struct Run {
 }
 
 impl Run {
+    fn counts_for(&self, version: &str) -> bool {
+        self.reused_for.as_ref().unwrap_or(&self.version) == version
+    }
+
     fn is_unexplained_failure(&self) -> bool {
         self.outcome.is_failure() && self.cause.is_none()
     }
@@ -62,7 +70,7 @@ pub(super) enum Culprit {
 }
 
 /// The result of a [`Run`].
-#[derive(Deserialize, Serialize, PartialEq, Eq)]
+#[derive(Clone, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {
     Passed,
@@ -100,17 +108,30 @@ pub(super) fn load(path: &Path) -> anyhow::Result<Vec<Run>> {
     runs.with_context(|| path.display().to_string())
 }
 
+/// Reads the runs that count for `version`.
+pub(super) fn load_version(path: &Path, version: &str) -> anyhow::Result<Vec<Run>> {
+    let mut runs = load(path)?;
+    runs.retain(|run| run.counts_for(version));
+    Ok(runs)
+}
+
 /// Appends a run with a single write, so that a concurrent reader sees all of it or nothing.
 pub(super) fn append(path: &Path, run: &Run) -> anyhow::Result<()> {
     let line = serde_json::to_string(run)? + "\n";
     open_locked(path)?.write_all(line.as_bytes()).with_context(|| path.display().to_string())
 }
 
-/// Gives `cause` to all failures of the check `name` that have none yet.
-pub(super) fn explain_failures(path: &Path, name: &str, cause: &Cause) -> anyhow::Result<()> {
+/// Gives `cause` to all failures of the check `name` with `version` that have none yet.
+pub(super) fn explain_failures(
+    path: &Path,
+    version: &str,
+    name: &str,
+    cause: &Cause,
+) -> anyhow::Result<()> {
     let _lock = open_locked(path)?;
     let mut runs = load(path)?;
-    let needs_cause = |run: &Run| run.name == name && run.is_unexplained_failure();
+    let needs_cause =
+        |run: &Run| run.name == name && run.counts_for(version) && run.is_unexplained_failure();
     ensure!(runs.iter().any(needs_cause), "{name} has no failure without a cause");
 
     let mut text = String::new();
@@ -153,9 +174,9 @@ pub(super) fn require_causes(runs: &[Run]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the newest run of the command that `check` has now. An attempt that could not start
+/// Returns the newest run of the command of `check`. An attempt that could not start
 /// does not replace a result.
-pub(super) fn find_newest<'a>(runs: &'a [Run], check: &Check) -> Option<&'a Run> {
+pub(super) fn find_newest<'a>(runs: &'a [Run], check: &CheckRow) -> Option<&'a Run> {
     let matching_runs =
         runs.iter().filter(|run| run.name == check.name && run.command == check.command);
     // Of several maxima, the last is returned.
@@ -163,5 +184,5 @@ pub(super) fn find_newest<'a>(runs: &'a [Run], check: &Check) -> Option<&'a Run>
 }
 
 pub(super) fn has_passed(runs: &[Run], check: &Check) -> bool {
-    find_newest(runs, check).is_some_and(|run| run.outcome == Outcome::Passed)
+    find_newest(runs, &check.row()).is_some_and(|run| run.outcome == Outcome::Passed)
 }
