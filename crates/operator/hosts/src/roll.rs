@@ -17,6 +17,7 @@ use mainstay_local_host::terminal::report;
 use mainstay_local_host::wait::{DATA_TIMEOUT_FACTOR, retry_async};
 use mainstay_operator_plan::{ObservedMember, check_other_members};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::shell_quote;
 use mainstay_types::url::split_host_port;
 
 use crate::etcdctl_env;
@@ -60,7 +61,8 @@ pub(crate) async fn run(args: &RollArgs) -> Result<()> {
 
         let name = &target.member.name;
         roll.restart(&target).await.with_context(|| {
-            format!("{name} may be down; fix the cause, and run again with --member {name}")
+            let argument = shell_quote(name);
+            format!("{name} may be down; fix the cause, and run again with --member {argument}")
         })?;
         report(format_args!("{name} is back"));
 

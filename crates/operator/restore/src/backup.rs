@@ -11,13 +11,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_env_os::OsDisk;
 use mainstay_local_host::files::list_dir;
 use mainstay_local_host::process::run_to_completion;
-use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::terminal::print_line;
 use mainstay_local_host::wait::DATA_TIMEOUT_FACTOR;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_snapshot_file::{
     LoggedDb, check_damage_marker, checksum_matches, describe_dropped_alarm, into_snapshot,
     is_truncated, read_alarm, verify_page_checksums,
 };
+use mainstay_types::shell_quote;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -173,7 +174,7 @@ pub fn describe_other_directory(dir: &Path) -> String {
     if subdirs.is_empty() {
         return "it is not a data directory, because it has no member/snap/db".to_owned();
     }
-    let paths = Vec::from_iter(subdirs.iter().map(|(_, path)| quote(path))).join(" or ");
+    let paths = Vec::from_iter(subdirs.iter().map(|(_, path)| shell_quote(path))).join(" or ");
     format!("it is not a data directory itself. Pass {paths}")
 }
 

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use mainstay_client::Client;
 use mainstay_diff::{State, find_member_db, new_progress_bar, summarize};
 use mainstay_kube_objects::printable;
-use mainstay_local_host::terminal::quote;
+use mainstay_types::shell_quote;
 
 use crate::{BackupSource, CurrentData, MemberDir, check_space};
 
@@ -92,18 +92,18 @@ impl BackupSource {
     pub fn format_diff_command(&self, etcdctl: &str, current: Option<&CurrentData>) -> String {
         let mut words = vec![etcdctl.to_owned(), "diff".to_owned()];
         if let Some(CurrentData::Directory(dir)) = current {
-            words.push(quote(dir.path()));
+            words.push(shell_quote(dir.path()));
         }
         match self {
             // A relative path could be one of the command's own words, such as `archive`.
             BackupSource::File(path) => {
-                words.push(quote(std::path::absolute(path).as_ref().unwrap_or(path)));
+                words.push(shell_quote(std::path::absolute(path).as_ref().unwrap_or(path)));
             }
             BackupSource::Archive { url, point } => {
-                words.push(quote(url));
-                words.extend(point.to_args().iter().map(quote));
+                words.push(shell_quote(url));
+                words.extend(point.to_args().iter().map(shell_quote));
             }
-            _ => words.extend(self.find_member().map(|dir| quote(dir.path()))),
+            _ => words.extend(self.find_member().map(|dir| shell_quote(dir.path()))),
         }
         words.join(" ")
     }
@@ -113,12 +113,13 @@ impl CurrentData {
     /// Returns the command `etcdctl` with the flags that reach this data.
     pub fn format_etcdctl(&self) -> String {
         let CurrentData::Member { endpoint, options } = self else { return "etcdctl".to_owned() };
-        let mut command = format!("etcdctl --endpoints {}", quote(endpoint));
+        let mut command = format!("etcdctl --endpoints {}", shell_quote(endpoint));
         if let Some(ca_file) = &options.ca_file {
-            command += &format!(" --cacert {}", quote(ca_file));
+            command += &format!(" --cacert {}", shell_quote(ca_file));
         }
         if let Some((cert_file, key_file)) = &options.cert_and_key_files {
-            command += &format!(" --cert {} --key {}", quote(cert_file), quote(key_file));
+            command +=
+                &format!(" --cert {} --key {}", shell_quote(cert_file), shell_quote(key_file));
         }
         if options.skip_verify {
             command += " --insecure-skip-tls-verify";

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use mainstay_local_host::files::{delete_durably, list_dir, none_if_not_found};
-use mainstay_local_host::terminal::quote;
+use mainstay_types::shell_quote;
 use serde::Deserialize;
 
 use crate::MemberDir;
@@ -79,7 +79,7 @@ impl EarlierRecord {
              If there is any, restore the first such data with: {restore_command}\n\
              Otherwise the old data is still in place. Start its members, and run: rm {}",
             self.started_at.escape_debug(),
-            quote(self.dir.join(RECORD_FILE))
+            shell_quote(self.dir.join(RECORD_FILE))
         )
     }
 }

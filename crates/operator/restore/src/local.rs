@@ -11,16 +11,18 @@ use mainstay_cli::progress::start_spinner;
 use mainstay_client::{ClientCredentials, ClientOptions};
 use mainstay_config::Url;
 use mainstay_etcd_admin::{EtcdClientPool, HEALTH_PATH, http_get};
+use mainstay_local_host::crash;
 use mainstay_local_host::process::block_on;
-use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::terminal::print_line;
 use mainstay_local_host::wait::retry;
+use mainstay_types::shell_quote;
 
 use crate::newest_copy::{self, NewestData, OwnCopy};
 use crate::{
     ApiServerKeys, Backup, BackupSource, ChangePreview, ConsentArgs, CurrentData, DataFacts,
     DecryptionCheck, MemberDir, MemberFacts, MemberSettings, RestoreIntent, RestoreObservation,
     RestoreProgress, RestoreRecord, RestoreTarget, StageOptions, StagedMember, StagingDir, WayBack,
-    check_members_stopped, crash, format_facts, is_responding, run_restore, stage_member,
+    check_members_stopped, format_facts, is_responding, run_restore, stage_member,
 };
 
 /// How a deployment stops and starts its member. Each method can be repeated.
@@ -161,7 +163,10 @@ impl RestoreTarget for LocalTarget<'_> {
     }
 
     fn format_list_command(&self) -> String {
-        format!("mainstay-operator old-data list {}", quote(self.restore.settings.data_dir.path()))
+        format!(
+            "mainstay-operator old-data list {}",
+            shell_quote(self.restore.settings.data_dir.path())
+        )
     }
 
     fn observe(&mut self, record: Option<&RestoreRecord>) -> Result<RestoreObservation> {
@@ -279,7 +284,11 @@ impl RestoreTarget for LocalTarget<'_> {
 
     fn find_way_back(&self, record: &RestoreRecord) -> Option<WayBack> {
         let copy = self.restore.find_old_data(record)?;
-        Some(WayBack { source: quote(copy.path()), preparation: None, has_other_members: false })
+        Some(WayBack {
+            source: shell_quote(copy.path()),
+            preparation: None,
+            has_other_members: false,
+        })
     }
 
     fn doubt_way_back(&self, record: &RestoreRecord) -> Option<String> {

@@ -1,5 +1,7 @@
 //! Message for a user who starts `etcd` without any flags.
 
+use mainstay_types::shell_quote;
+
 use crate::Config;
 
 /// Returns the message to print once the member is serving. It shows the version, the data
@@ -9,7 +11,7 @@ pub fn greeting(config: &Config, is_new: bool) -> String {
     let endpoints_flag = if client_url == "http://localhost:2379" {
         String::new()
     } else {
-        format!(" --endpoints={client_url}")
+        format!(" --endpoints={}", shell_quote(client_url))
     };
 
     format!(

@@ -7,7 +7,7 @@ use mainstay_config::{
 };
 use mainstay_logging::json_strings;
 use mainstay_member_runtime::{MemberHandle, MemberRuntime};
-use mainstay_types::{DataDir, ETCD_VERSION};
+use mainstay_types::{DataDir, ETCD_VERSION, shell_quote};
 use tracing::{info, warn};
 
 use crate::options::url_strings;
@@ -218,7 +218,7 @@ pub(crate) fn warn_about_peer_urls(config: &Config, member_runtime: &MemberRunti
         return;
     }
 
-    let flag_value = url_strings(configured_urls).join(",");
+    let flag_value = shell_quote(url_strings(configured_urls).join(","));
     tracing::warn!(
         "recorded-peer-urls.json" = %json_strings(&member.peer_urls),
         command = format!("etcdctl member update {} --peer-urls={flag_value}", member.id),

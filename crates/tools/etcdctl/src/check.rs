@@ -12,7 +12,7 @@ use mainstay_cli::quote::quote;
 use mainstay_client::{Client, http_get};
 use mainstay_env_os::StopSignals;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::prefix_end;
+use mainstay_types::{prefix_end, shell_quote_key};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -193,7 +193,10 @@ async fn prepare_load_check(
 
     if has_keys(&clients[0], prefix).await? {
         let quoted_prefix = quote(prefix.as_bytes());
-        let command = format!("{quote_mark}etcdctl del --prefix {}{quote_mark}", prefix.display());
+        let argument = shell_quote_key(prefix.as_bytes());
+        // Nested quotes would hide where the command ends.
+        let quote_mark = if argument.contains('\'') { "" } else { quote_mark };
+        let command = format!("{quote_mark}etcdctl del --prefix {argument}{quote_mark}");
         crate::output::print_error(
             "Warning: unless an earlier check left these keys, keep them and pass another --prefix",
         );

@@ -9,6 +9,7 @@ use mainstay_cli::number::parse_uint;
 use mainstay_client::Client;
 use mainstay_grpc::errors::{LEARNER_NOT_READY, UNHEALTHY};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::shell_quote;
 use tonic::{Code, Status};
 
 use crate::error::{EtcdctlError, format_grpc_status, require_utf8};
@@ -61,7 +62,7 @@ fn format_too_many_args(args: &[OsString]) -> String {
     let mut message = String::from("too many arguments");
     let args = args.iter().map(|arg| arg.to_string_lossy());
     for url in args.filter(|arg| arg.to_lowercase().starts_with("http")) {
-        message.push_str(&format!(", did you mean --peer-urls={url}"));
+        message.push_str(&format!(", did you mean --peer-urls={}", shell_quote(&*url)));
     }
     message
 }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use mainstay_cli::etcdutl::{RecoverArgs, choose_recovery_term};
 use mainstay_env::Clock as _;
 use mainstay_raft::{Entry, EntryKind, HardState};
-use mainstay_types::{ClusterId, MemberId, Term};
+use mainstay_types::{ClusterId, MemberId, Term, shell_quote};
 use mainstay_wal::SnapshotRecord;
 
 use crate::configuration::{MembersByRole, RaftConfiguration};
@@ -159,7 +159,7 @@ fn read_survivor(
     let damage_error = |reason: String| {
         to_failure(format!(
             "{reason}; run etcdutl repair --data-dir {} to see what can be done",
-            root.display()
+            shell_quote(root)
         ))
     };
 

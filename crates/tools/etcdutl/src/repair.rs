@@ -25,7 +25,7 @@ mod wal;
 use std::path::PathBuf;
 
 use mainstay_cli::etcdutl;
-use mainstay_types::Version;
+use mainstay_types::{Version, shell_quote};
 use mainstay_wal::snap::SnapName;
 use mainstay_wal::{SnapshotRecord, WalError, snap, valid_snapshots};
 
@@ -227,7 +227,7 @@ fn restore_advice(dir: &DataDir) -> String {
          cluster and add it again. Otherwise restore a backup, or create a new cluster from the \
          database, which may lack the latest writes: etcdutl snapshot restore {} \
          --skip-hash-check --data-dir NEW",
-        dir.db.display()
+        shell_quote(&dir.db)
     )
 }
 

@@ -37,6 +37,7 @@ mod go_clients;
 mod go_runtime;
 mod grpc_proxy;
 mod guides;
+mod hints;
 mod insight;
 mod jwt;
 mod kill;

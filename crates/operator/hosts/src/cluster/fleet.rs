@@ -10,6 +10,7 @@ use mainstay_operator_plan::cluster::{ClusterSurvey, SurveyedHost};
 use mainstay_restore::{
     DataFacts, RestoreObservation, RestoreProgress, RestoreRecord, new_old_data_name,
 };
+use mainstay_types::shell_quote;
 
 use super::authority::{CERT_FILE, is_trusted};
 use super::binaries::{Binaries, digest_text};
@@ -136,7 +137,7 @@ impl Fleet<'_> {
             self.owns(host) || report.files.is_empty() && report.supervisor.is_none(),
             "it belongs to another cluster, according to {HOST_DIR}. Check the address. If that \
              cluster's directory is lost, run `mainstay-operator cluster import {}`",
-            self.desired.spec.ssh_destination(address)
+            shell_quote(self.desired.spec.ssh_destination(address))
         );
         ensure!(
             self.owns(host) || self.was_created || report.member.is_none(),

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use mainstay_types::shell_quote;
 
 use super::spec::ClusterSpec;
 use crate::host_address::HostAddress;
@@ -37,8 +38,8 @@ Patroni: copy clients/anonymous to /etc/patroni/etcd, owned by postgres, and con
 pub(super) fn render_etcdctl_env(absolute_dir: &Path, spec: &ClusterSpec) -> Result<String> {
     let endpoints = join_hosts(spec, HostAddress::client_url, ",");
     let dir = quote_path(absolute_dir)?;
-    let archive_line = match spec.settings.get("archive-url") {
-        Some(url) => format!("export ETCD_ARCHIVE_URL={}\n", shlex::try_quote(url)?),
+    let archive_line = match spec.settings.get("archive-url").and_then(Option::as_ref) {
+        Some(url) => format!("export ETCD_ARCHIVE_URL={}\n", shell_quote(url)),
         None => String::new(),
     };
     Ok(format!(
@@ -57,5 +58,5 @@ fn join_hosts(spec: &ClusterSpec, format: fn(&HostAddress) -> String, separator:
 
 pub(super) fn quote_path(path: &Path) -> Result<String> {
     let text = path.to_str().context("--dir must be valid UTF-8")?;
-    Ok(shlex::try_quote(text.trim_end_matches('/'))?.into_owned())
+    Ok(shell_quote(text.trim_end_matches('/')))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use mainstay_cli::args::parse_duration_flag;
 use mainstay_cli::progress::start_spinner;
-use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::terminal::print_line;
 use mainstay_local_host::wait::poll_until;
 use mainstay_operator_plan::cluster::{
     ClusterRefusal, ClusterStep, ClusterSurvey, HostAction, plan_apply, plan_reset,
@@ -15,6 +15,7 @@ use mainstay_operator_plan::cluster::{
 use mainstay_restore::{
     ConsentArgs, EarlierRecord, RestoreProgress, RestoreRecord, new_old_data_name,
 };
+use mainstay_types::shell_quote;
 
 use super::binaries::{Binaries, BinariesArgs};
 use super::desired::{APPLIED_FILE, DesiredCluster};
@@ -62,7 +63,7 @@ impl RunArgs {
     pub(super) fn format_command(&self, name: &str, argument: &str) -> String {
         let mut command = self.hosts.directory.format_command(name);
         if let Some(dir) = &self.hosts.binaries.binaries {
-            command += &format!(" --binaries {}", quote(dir));
+            command += &format!(" --binaries {}", shell_quote(dir));
         }
         format!("{command} {argument}").trim_end().to_owned()
     }

@@ -12,7 +12,7 @@ use mainstay_env_os::OsDisk;
 use mainstay_membership::{Member, V2Snapshot};
 use mainstay_raft::{ConfChangeV2, Entry};
 use mainstay_restore::MemberDir;
-use mainstay_types::MemberId;
+use mainstay_types::{MemberId, shell_quote};
 use mainstay_wal::salvage::SalvagedLog;
 use mainstay_wal::{WalError, snap};
 use tracing::warn;
@@ -51,7 +51,7 @@ pub(super) fn detect_member_from_other_address(
         warn!(
             "this member was moved here, and is still listed at its former address. No other host \
              can join until you run on this host: etcdctl member update {id} --peer-urls={}",
-            settings.hosts[settings.local_index].peer_url
+            shell_quote(settings.hosts[settings.local_index].peer_url.as_str())
         );
         return Ok(None);
     }

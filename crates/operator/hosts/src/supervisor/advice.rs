@@ -1,7 +1,7 @@
 //! The messages in which a waiting supervisor says what an administrator can do.
 
 use mainstay_operator_plan::supervisor::{SupervisorRequest, SupervisorWaitReason};
-use mainstay_types::MemberId;
+use mainstay_types::{MemberId, shell_quote};
 
 use super::{Supervisor, volume};
 
@@ -47,9 +47,10 @@ impl Supervisor<'_> {
             }
             SupervisorWaitReason::NoUsableData => format!(
                 "this cluster has existed, but no running host has a usable member. Check that the \
-                 disks are mounted. `etcdutl repair --data-dir {data_dir}` reports what can be \
+                 disks are mounted. `etcdutl repair --data-dir {}` reports what can be \
                  recovered here. Keep these volumes, which may be the last copy, when you restore \
-                 a backup"
+                 a backup",
+                shell_quote(self.data_dir.path())
             ),
             SupervisorWaitReason::NotCreated => format!(
                 "no host has data in {data_dir}. If this cluster has existed, mount the disks or \
@@ -129,7 +130,7 @@ impl Supervisor<'_> {
                 "the cluster lists this member at another address. If it was moved here, and no \
                  longer runs there, run: etcdctl member update {} --peer-urls={}",
                 MemberId(*id),
-                self.settings.hosts[self.settings.local_index].peer_url
+                shell_quote(self.settings.hosts[self.settings.local_index].peer_url.as_str())
             ),
             SupervisorWaitReason::Diverged => {
                 "this member has diverged, and its volume may be the only copy of acknowledged \
@@ -144,6 +145,6 @@ impl Supervisor<'_> {
             stateful_set.kubectl_exec_prefix(&self.settings.member.config.name)
         });
         let path = volume::request_path(self.data_dir, request);
-        format!("{}touch {}", exec_prefix.unwrap_or_default(), path.display())
+        format!("{}touch {}", exec_prefix.unwrap_or_default(), shell_quote(path))
     }
 }

@@ -15,12 +15,11 @@ use mainstay_backend::Bucket;
 use mainstay_backend::bolt::{Bolt, BoltOptions, WriteBatch};
 use mainstay_cli::etcdutl::choose_recovery_term;
 use mainstay_env_os::{OsDisk, sync_directory};
-use mainstay_local_host::terminal::quote;
 use mainstay_membership::MembershipChange;
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot};
 use mainstay_restore::{Backup, MemberDir};
 use mainstay_snapshot_file::{FinalLog, choose_unused_revision, raise_revision};
-use mainstay_types::{DataDir, MemberId, Term};
+use mainstay_types::{DataDir, MemberId, Term, shell_quote};
 use mainstay_wal::{SnapshotRecord, Wal, WalMetadata, snap};
 
 /// Creates the member in `target`. The file of `backup`, which was exported from `survivor`, is moved
@@ -59,7 +58,7 @@ pub(super) fn build_member(
             && snapshot.conf_state.learners.is_empty(),
         "its log does not match its database, or removes this member. See `etcdutl repair \
          --data-dir {}`",
-        quote(survivor.path())
+        shell_quote(survivor.path())
     );
 
     drop_alarms(&layout.db)?;

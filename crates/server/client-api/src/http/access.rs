@@ -3,6 +3,7 @@
 use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use mainstay_connections::{ListenerKind, web_page_origin};
+use mainstay_types::shell_quote;
 
 use super::request::HttpRequest;
 use super::response::plain_text_error;
@@ -40,8 +41,9 @@ impl HttpAccessPolicy {
         let message = format!(
             "\nThe Host header of this request names {host:?}, which this member does not \
              accept.\n\nEither use TLS, which verifies the name itself,\nor list the name: etcd \
-             --host-whitelist {host:?}\n\nWithout this check a web page could reach the member \
-             through a name of its own\n(DNS rebinding, CVE-2018-5702).\n"
+             --host-whitelist {}\n\nWithout this check a web page could reach the member \
+             through a name of its own\n(DNS rebinding, CVE-2018-5702).\n",
+            shell_quote(host)
         );
         Some(plain_text_error(StatusCode::MISDIRECTED_REQUEST, &message))
     }

@@ -9,6 +9,7 @@ use mainstay_archive::Archive;
 use mainstay_config::Config;
 use mainstay_env::Clock;
 use mainstay_env_os::threads;
+use mainstay_types::shell_quote;
 
 use super::number_file;
 
@@ -57,7 +58,8 @@ pub(super) fn creation_time(path: &Path, is_now: bool, clock: &dyn Clock) -> Opt
 
 /// Returns the error for an empty cluster on the archive at `url`, which has data.
 pub(super) fn refusal(config: &Config, url: &str) -> anyhow::Error {
-    let dir = config.data_dir.display();
+    let dir = shell_quote(&config.data_dir);
+    let url = shell_quote(url);
     anyhow!(
         "{dir} is empty, but {url} contains the data of a cluster, so no empty cluster is created. \
          If the disk is not mounted, mount it. If other members have their data, start them first. \

@@ -25,7 +25,7 @@ use mainstay_env::Disk;
 use mainstay_membership as membership;
 use mainstay_raft::{ConfState, Entry, HardState, InitialRaftLog, InitialVoter, Snapshot};
 use mainstay_raft_node::{RaftNode, RaftNodeConfig};
-use mainstay_types::{Index, MemberId, Term, format_bytes};
+use mainstay_types::{Index, MemberId, Term, format_bytes, shell_quote};
 use mainstay_wal::{Wal, WalMetadata, WalOptions, WalReplay, snap};
 
 use crate::apply::membership::complete_membership;
@@ -273,8 +273,7 @@ pub fn ensure_no_data_without_log(
 }
 
 fn missing_log_error(options: &RuntimeOptions, file: &Path, description: &str) -> BootError {
-    let db = options.db_path();
-    let db = db.display();
+    let db = shell_quote(options.db_path());
     BootError::Directory(format!(
         "{} {description}, but {} has no log: the log was removed or --wal-dir points elsewhere. \
          Set the correct --wal-dir; or, if other members accept writes without this one, remove \

@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_env::Disk;
-use mainstay_types::Index;
+use mainstay_types::{Index, shell_quote};
 
 use crate::peers::transport::Transport;
 use crate::startup::boot::{BootHooks, BootedMember, boot};
@@ -314,17 +314,17 @@ impl RepairContext<'_> {
         damage: impl Into<String>,
         reason: impl Into<String>,
     ) -> BootError {
-        let dir = self.options.data_dir.display();
+        let dir = shell_quote(&self.options.data_dir);
         let wal_dir = self.options.wal_dir.as_ref();
         let wal_flag =
-            wal_dir.map(|dir| format!(" --wal-dir {}", dir.display())).unwrap_or_default();
+            wal_dir.map(|dir| format!(" --wal-dir {}", shell_quote(dir))).unwrap_or_default();
         let advice = format!(
             "`etcdutl repair --data-dir {dir}{wal_flag}` reports what can be recovered here. Keep \
              the directory, which may be the last copy of the data. Only if the other members accept \
              writes without this one, remove it (`etcdctl member remove ID`), move the directory \
              aside, add it again (`etcdctl member add {} --peer-urls=URLS`) and start it with \
              --initial-cluster-state=existing",
-            self.options.name
+            shell_quote(&self.options.name)
         );
         BootError::NotRepaired { damage: damage.into(), reason: reason.into(), advice }
     }

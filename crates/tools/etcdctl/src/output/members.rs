@@ -2,6 +2,7 @@
 
 use mainstay_cli::json::Json;
 use mainstay_proto::mainstaypb;
+use mainstay_types::shell_quote;
 
 use super::{
     Message, OutputFormat, PrintResult, Printer, pb, print_line, quote, unsupported_format_error,
@@ -78,13 +79,10 @@ impl Printer {
         }
 
         print_line("");
-        print_line(&format!("ETCD_NAME={}", quote(name.as_bytes())));
-        print_line(&format!(
-            "ETCD_INITIAL_CLUSTER={}",
-            quote(initial_cluster.join(",").as_bytes())
-        ));
-        print_line(&format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", quote(peer_urls.as_bytes())));
-        print_line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
+        print_line(&format_variable("ETCD_NAME", name));
+        print_line(&format_variable("ETCD_INITIAL_CLUSTER", &initial_cluster.join(",")));
+        print_line(&format_variable("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer_urls));
+        print_line(&format_variable("ETCD_INITIAL_CLUSTER_STATE", "existing"));
     }
 
     pub(crate) fn print_move_leader(
@@ -208,4 +206,14 @@ impl Printer {
 
 fn version_or_none(version: &str) -> &str {
     if version.is_empty() { "none" } else { version }
+}
+
+/// Formats an assignment with etcd's double quotes, unless a shell would change the value in them.
+fn format_variable(name: &str, value: &str) -> String {
+    let quoted_value = quote(value.as_bytes());
+    if quoted_value.contains(['$', '`', '!', '\\']) {
+        format!("{name}={}", shell_quote(value))
+    } else {
+        format!("{name}={quoted_value}")
+    }
 }

@@ -10,8 +10,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 
 use mainstay_etcdutl::archive::{HistoricalKeyspace, KeySelector, format_key};
+use mainstay_types::shell_quote;
 
 use super::cluster::LiveCluster;
 use super::kinds::RiskClass;
@@ -196,10 +199,11 @@ async fn check_namespaces_and_crds_exist(
                 .is_empty(),
         };
         if is_missing {
+            let pattern = shell_quote(OsStr::from_bytes(key));
             let key = format_key(key);
             return Err(EtcdctlError::general(format!(
                 "{key} is still being deleted or is gone, but objects in the plan depend \
-                 on it: {RETAIN_VOLUMES_HINT}. When it is gone, create it or add --match {key}"
+                 on it: {RETAIN_VOLUMES_HINT}. When it is gone, create it or add --match {pattern}"
             )));
         }
     }

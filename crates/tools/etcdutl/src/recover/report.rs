@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mainstay_cli::json::{Json, JsonObjectBuilder};
 use mainstay_cli::quote::quote;
 use mainstay_cli::table::format_table;
-use mainstay_types::MemberId;
+use mainstay_types::{MemberId, shell_quote};
 
 use super::Survivor;
 use crate::EtcdutlContext;
@@ -198,11 +198,12 @@ impl RecoveryReport {
         let Some(new_dir) = &self.new_dir else { return };
         let name = match self.name.as_str() {
             "" => "its previous name".to_owned(),
-            name => format!("--name {name}"),
+            name => format!("--name {}", shell_quote(name)),
         };
         let instructions = format!(
-            "{new_dir}. Start etcd with --data-dir {new_dir} and {name}, and add members to it. Never \
-             start a member on any of the old directories again"
+            "{new_dir}. Start etcd with --data-dir {} and {name}, and add members to it. Never \
+             start a member on any of the old directories again",
+            shell_quote(new_dir)
         );
         context.print_finding("made", &instructions);
     }
