@@ -3,22 +3,24 @@
 //! The unit is not edited. `docs/migration/systemd.md` describes the procedure.
 
 mod saved_invocation;
-mod unit;
 
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Args;
 use mainstay_cli::args::parse_duration_flag;
-use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_invocation::{MemberInvocation, SystemdUnit};
+use mainstay_local_host::process::run_command;
+use mainstay_local_host::terminal::print_line;
 use mainstay_restore::{
-    BackupSource, ConsentArgs, LocalDeployment, LocalRestore, MemberInvocation, MemberSettings,
-    RestoreIntent, RestoreRecord,
+    BackupSource, ConsentArgs, LocalDeployment, LocalRestore, MemberSettings, RestoreIntent,
+    RestoreRecord,
 };
+use mainstay_types::shell_quote;
 
 use crate::etcdctl_env;
-pub(crate) use unit::{SystemdUnit, run_systemctl};
 
 const DEFAULT_UNIT: &str = "etcd";
 const SUPERVISED_UNIT: &str = "etcd-supervised";
@@ -80,10 +82,21 @@ fn load_settings(unit: &str) -> Result<MemberSettings> {
         "this host runs {SUPERVISED_UNIT}; use `mainstay-operator cluster restore`"
     );
 
-    let invocation = SystemdUnit::query(unit)?.read_invocation(|| saved_invocation::load(unit));
+    let status = SystemdUnit::query(unit)?;
+    let advice = if status.is_loaded() {
+        "correct that, or restore manually"
+    } else {
+        "select another with --unit"
+    };
+    let invocation = status.read_invocation(|| saved_invocation::load(unit));
     invocation
+        .map_err(|error| anyhow!("{error:#}; {advice}"))
         .and_then(MemberSettings::load)
         .with_context(|| format!("cannot determine the settings of {unit}"))
+}
+
+pub(crate) fn run_systemctl(args: &[&str], timeout: Duration) -> Result<String> {
+    run_command(Command::new("systemctl").args(args).stdin(Stdio::null()), timeout)
 }
 
 struct UnitDeployment<'a> {
@@ -97,7 +110,7 @@ impl LocalDeployment for UnitDeployment<'_> {
     fn format_command(&self) -> String {
         match self.unit {
             DEFAULT_UNIT => "mainstay-operator systemd-restore".to_owned(),
-            unit => format!("mainstay-operator systemd-restore --unit {}", quote(unit)),
+            unit => format!("mainstay-operator systemd-restore --unit {}", shell_quote(unit)),
         }
     }
 
@@ -119,9 +132,9 @@ impl LocalDeployment for UnitDeployment<'_> {
 
         let mut args = vec!["start", unit];
         args.extend((!may_wait).then_some("--no-block"));
-        run_systemctl(&args, self.timeout)
-            .map(drop)
-            .with_context(|| format!("cannot start {unit}; see `journalctl -u {unit}`"))
+        run_systemctl(&args, self.timeout).map(drop).with_context(|| {
+            format!("cannot start {unit}; see `journalctl -u {}`", shell_quote(unit))
+        })
     }
 
     fn finish(&mut self, _intent: RestoreIntent) -> Result<()> {

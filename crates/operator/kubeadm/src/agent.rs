@@ -365,10 +365,9 @@ async fn replace_revision(
 /// Returns false only if the member's metrics show that it runs upstream etcd.
 async fn may_be_mainstay(etcd_manifest: &str) -> bool {
     let options = ClientOptions::default();
-    let metrics_request = tokio::time::timeout(
-        PROBE_TIMEOUT,
-        http_get(manifest::metrics_url(etcd_manifest), &options, "/metrics"),
-    );
+    let metrics_url = manifest::metrics_url(etcd_manifest);
+    let metrics_request =
+        tokio::time::timeout(PROBE_TIMEOUT, http_get(&metrics_url, &options, "/metrics"));
     !matches!(metrics_request.await, Ok(Ok(metrics)) if !metrics.contains("\nmainstay_"))
 }
 
@@ -398,10 +397,11 @@ async fn is_component_healthy(
 
     let manifest = context.files.read_manifest(component).ok().flatten().unwrap_or_default();
     let server = context.local_server();
-    let read_secure_port =
-        |default_port| manifest::flag_value(&manifest, "secure-port").unwrap_or(default_port);
+    let read_secure_port = |default_port: &str| {
+        manifest::flag_value(&manifest, "secure-port").unwrap_or(default_port.to_owned())
+    };
     let url = match component {
-        KubeComponent::Etcd => manifest::metrics_url(&manifest).to_owned(),
+        KubeComponent::Etcd => manifest::metrics_url(&manifest),
         KubeComponent::ApiServer => server.url.clone(),
         KubeComponent::ControllerManager => {
             format!("https://127.0.0.1:{}", read_secure_port("10257"))
@@ -629,7 +629,7 @@ async fn start_component(
 ) -> Result<()> {
     let mut manifest = build_next_manifest(context, observation, component, revision)?;
     let (flag, path) = kubeadm::ENCRYPTION_FLAGS[0];
-    if manifest::flag_value(&manifest, flag) == Some(path)
+    if manifest::flag_value(&manifest, flag).as_deref() == Some(path)
         && observation.encryption.keyring.providers.is_empty()
     {
         // The manifest uses encryption but the cluster has no keys, so a backup from before
@@ -686,8 +686,8 @@ async fn join_cluster(
     needs_member_add: bool,
 ) -> Result<String> {
     let require_flag = |name| manifest::flag_value(manifest, name).ok_or(Error::MissingFlag(name));
-    let local_name = require_flag("name")?;
-    let peer_url = require_flag("initial-advertise-peer-urls")?;
+    let local_name = &require_flag("name")?;
+    let peer_url = &require_flag("initial-advertise-peer-urls")?;
 
     let (endpoint, mut members) = context.fetch_member_list(&observation.addresses).await?;
     if needs_member_add {

@@ -66,7 +66,7 @@ pub(crate) fn with_archive_volume(yaml: &str) -> String {
 
 /// Returns whether `spec.archive` is set, and etcd's manifest has all of its flags.
 pub(crate) fn has_spec_flags(yaml: &str, spec: &OperandSpec) -> bool {
-    let has_flag = |(name, value)| manifest::flag_value(yaml, name) == Some(value);
+    let has_flag = |(name, value)| manifest::flag_value(yaml, name).as_deref() == Some(value);
     spec.archive.is_some() && spec.archive_flags().into_iter().all(has_flag)
 }
 
@@ -112,7 +112,7 @@ pub(crate) async fn prepare_host(
 async fn release_host(files: &HostFiles, server: &ApiClient) -> Result<()> {
     let Some(yaml) = files.read_manifest(KubeComponent::Etcd)? else { return Ok(()) };
     if files.is_archive_managed()?
-        && manifest::flag_value(&yaml, "archive-url").is_none()
+        && !manifest::may_have_flag(&yaml, "archive-url")
         && files.read_state(KubeComponent::Etcd)?.was_healthy
     {
         let remove_flags =
@@ -202,13 +202,13 @@ async fn check_and_verify(context: &OperatorContext, spec: ArchiveSpec) -> Resul
     let Some(manifest) = context.files.read_manifest(KubeComponent::Etcd)? else { return Ok(()) };
 
     let options = ClientOptions::default();
-    let metrics_request = tokio::time::timeout(
-        SCRAPE_TIMEOUT,
-        http_get(manifest::metrics_url(&manifest), &options, "/metrics"),
-    );
+    let metrics_url = manifest::metrics_url(&manifest);
+    let metrics_request =
+        tokio::time::timeout(SCRAPE_TIMEOUT, http_get(&metrics_url, &options, "/metrics"));
     let metrics = metrics_request.await.ok().and_then(Result::ok).ok_or(ArchiveFault::NoMetrics)?;
 
-    let has_desired_url = manifest::flag_value(&manifest, "archive-url") == Some(&spec.url);
+    let has_desired_url =
+        manifest::flag_value(&manifest, "archive-url").as_ref() == Some(&spec.url);
     if has_desired_url
         && spec.url.starts_with("file:")
         && !manifest::has_mount(&manifest, ARCHIVE_VOLUME)
@@ -325,7 +325,7 @@ mod tests {
         let base_manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
         let spec = serde_json::from_str(r#"{"archive": {"url": "s3://a/b"}}"#).unwrap();
         let s3_manifest = with_archive_flags(base_manifest, &spec);
-        assert_eq!(manifest::flag_value(&s3_manifest, "archive-url"), Some("s3://a/b"));
+        assert_eq!(manifest::flag_value(&s3_manifest, "archive-url").as_deref(), Some("s3://a/b"));
         assert_eq!(with_archive_flags(&s3_manifest, &spec), s3_manifest);
         assert_eq!(with_archive_flags(&s3_manifest, &OperandSpec::default()), base_manifest);
 

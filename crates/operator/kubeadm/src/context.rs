@@ -180,7 +180,7 @@ impl OperatorContext {
         let manifest = self.files.newest_manifest(KubeComponent::ApiServer).ok().flatten();
         let port =
             manifest.as_deref().and_then(|manifest| manifest::flag_value(manifest, "secure-port"));
-        let port = port.unwrap_or("6443");
+        let port = port.as_deref().unwrap_or("6443");
         if address.contains(':') {
             format!("https://[{address}]:{port}")
         } else {
@@ -196,7 +196,7 @@ impl OperatorContext {
     /// Returns the address that the API server of this host advertises.
     pub(crate) fn local_address(&self) -> Option<String> {
         let manifest = self.files.newest_manifest(KubeComponent::ApiServer).ok()??;
-        manifest::flag_value(&manifest, "advertise-address").map(str::to_owned)
+        manifest::flag_value(&manifest, "advertise-address")
     }
 
     /// Returns the API server in use, or selects the first ready one, starting with this host's.
@@ -346,8 +346,8 @@ impl OperatorContext {
         else {
             return Ok(Some("this host has no kube-apiserver.yaml from kubeadm".to_owned()));
         };
-        let etcd_servers =
-            manifest::flag_value(&api_server_manifest, "etcd-servers").unwrap_or("127.0.0.1");
+        let etcd_servers = manifest::flag_value(&api_server_manifest, "etcd-servers")
+            .unwrap_or("127.0.0.1".to_owned());
         let uses_loopback = ["127.0.0.1", "localhost", "[::1]"]
             .iter()
             .any(|loopback| etcd_servers.contains(loopback));
@@ -474,7 +474,7 @@ impl OperatorContext {
 /// Reads this host's Node name from the etcd manifest: kubeadm names each member after its Node.
 fn read_node_name(files: &HostFiles) -> Option<String> {
     let manifest = files.newest_manifest(KubeComponent::Etcd).ok().flatten()?;
-    manifest::flag_value(&manifest, "name").map(str::to_owned)
+    manifest::flag_value(&manifest, "name")
 }
 
 /// Returns the client URL of a kubeadm member.

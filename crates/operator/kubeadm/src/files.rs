@@ -184,7 +184,7 @@ impl HostFiles {
         // The keys are still in use if they were copied here for a join, or if only the CA changed.
         let api_server_manifest = self.read_manifest(KubeComponent::ApiServer)?.unwrap_or_default();
         let are_keys_used =
-            manifest::flag_value(&api_server_manifest, "encryption-provider-config").is_some();
+            manifest::may_have_flag(&api_server_manifest, "encryption-provider-config");
         let keys_dir = (!are_keys_used).then_some("encryption");
         let old_files_dir = self.kubernetes_path(&old_files_dir_name);
         create_private_dir(&old_files_dir)?;
@@ -350,8 +350,7 @@ impl HostFiles {
                     && has_same_flag("initial-cluster-state");
             // Never re-enable encryption. After the restore of a backup that predates encryption,
             // the other API servers would lack the keys to read what this one writes.
-            let has_encryption =
-                |yaml| manifest::flag_value(yaml, "encryption-provider-config").is_some();
+            let has_encryption = |yaml| manifest::may_have_flag(yaml, "encryption-provider-config");
             let adds_encryption = has_encryption(&saved_yaml) && !has_encryption(yaml);
 
             if directory.join(HEALTHY_MARKER).exists() && is_compatible && !adds_encryption {

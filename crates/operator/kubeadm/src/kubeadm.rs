@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
 use kube::{Api, Client};
+use mainstay_user_files::yaml::{parse, parse_leniently};
 use serde_json::{Value, json};
 
 use crate::api::{ApiClient, ApiError};
@@ -51,10 +52,11 @@ pub(crate) async fn fetch_data_dir(server: &ApiClient) -> Result<String, ApiErro
 /// Fails if an API server's manifest uses an encryption file other than the operator's.
 pub(crate) fn check_encryption_flag(yaml: &str) -> Result<()> {
     let (name, operator_path) = ENCRYPTION_FLAGS[0];
-    match manifest::flag_value(yaml, name).filter(|path| *path != operator_path) {
-        Some(path) => Err(EncryptionObstacle::CustomEncryptionFile(path.to_owned()).into()),
-        None => Ok(()),
+    let path = manifest::flag_value(yaml, name).unwrap_or("FILE".to_owned());
+    if path != operator_path && manifest::may_have_flag(yaml, name) {
+        return Err(EncryptionObstacle::CustomEncryptionFile(path).into());
     }
+    Ok(())
 }
 
 /// Adds the flags and the volume of the encryption file to `ClusterConfiguration`.
@@ -79,7 +81,9 @@ pub(crate) async fn fetch_archive_flags(server: &ApiClient) -> Result<ArchiveFla
         .call(|client| async { config_map_api(client).get_opt(CONFIG_MAP_NAME).await })
         .await?;
     let yaml = config_map.and_then(|config_map| config_map.data?.remove(CLUSTER_CONFIG_KEY));
-    let config: Value = serde_saphyr::from_str(&yaml.unwrap_or_default()).unwrap_or_default();
+    let config: Value = parse_leniently(&yaml.unwrap_or_default())
+        .map(|document| document.value)
+        .unwrap_or_default();
     Ok(read_archive_flags(&config["etcd"]["local"]["extraArgs"]))
 }
 
@@ -148,7 +152,7 @@ fn read_archive_flags(extra_args: &Value) -> ArchiveFlags {
 
 /// Returns the configuration with edited archive flags, or `None` if its format is unknown.
 fn with_archive_flags(yaml: &str, edit: impl Fn(&mut ArchiveFlags)) -> Option<String> {
-    let mut config: Value = serde_saphyr::from_str(yaml).ok()?;
+    let mut config: Value = parse(yaml).ok()?;
     let old_flags = read_archive_flags(&config["etcd"]["local"]["extraArgs"]);
     let mut flags = old_flags.clone();
     edit(&mut flags);

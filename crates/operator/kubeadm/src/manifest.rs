@@ -1,4 +1,12 @@
-//! Reads and edits kubeadm's static pod manifests line by line, which preserves their formatting.
+//! Reads kubeadm's static pod manifests, and edits them line by line to preserve their formatting.
+
+use std::ops::Range;
+use std::path::Path;
+
+use mainstay_invocation::{Container, Pod};
+
+/// The programs of the static pods. etcd comes last, because it can be a proxy beside the others.
+const PROGRAMS: [&str; 4] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "etcd"];
 
 /// Prefix of the YAML comment that holds the manifest's revision number. A comment is used because
 /// changing it does not make the kubelet replace the pod.
@@ -46,14 +54,43 @@ pub(crate) fn with_replacement_label(yaml: &str, revision: u32) -> String {
     output
 }
 
-/// Returns the first container's command: the executable followed by its arguments.
+/// Returns the container of the manifest's component, rather than that of a sidecar.
+fn find_container(yaml: &str) -> Option<Container> {
+    let pod = Pod::parse(yaml).ok()?;
+    PROGRAMS.iter().find_map(|program| pod.find_container(program, Path::new("/")).ok())
+}
+
+/// Returns the component's command: the executable followed by its arguments.
 pub(crate) fn container_command(yaml: &str) -> Vec<String> {
-    let lines = yaml.lines().skip_while(|line| !is_command_key(line)).skip(1);
-    let unquote = |item: &str| match item.strip_prefix('\'') {
-        Some(rest) => rest.strip_suffix('\'').unwrap_or(rest).replace("''", "'"),
-        None => serde_json::from_str(item).unwrap_or_else(|_| item.to_owned()),
+    find_container(yaml).map_or_default(|container| container.command)
+}
+
+/// Returns the lines of the component's container. That is the whole manifest if it is not indented
+/// as kubeadm writes it.
+fn container_range(yaml: &str) -> Range<usize> {
+    let find_range = || {
+        let index = find_container(yaml)?.index;
+        let mut offset = yaml.find(CONTAINERS_LINE)? + CONTAINERS_LINE.len();
+        let mut boundaries = Vec::new();
+        for line in yaml[offset..].split_inclusive('\n') {
+            let content = line.trim_start();
+            if line.starts_with("  - ") {
+                boundaries.push(offset);
+            } else if !line.starts_with("   ") && !content.is_empty() && !content.starts_with('#') {
+                break;
+            }
+            offset += line.len();
+        }
+        boundaries.push(offset);
+        Some(*boundaries.get(index)?..*boundaries.get(index + 1)?)
     };
-    lines.map_while(|line| line.strip_prefix("    - ")).map(unquote).collect()
+    find_range().unwrap_or(0..yaml.len())
+}
+
+/// Returns the manifest with the lines of the component's container replaced by `edit`.
+fn edit_container(yaml: &str, edit: impl FnOnce(&str) -> String) -> String {
+    let range = container_range(yaml);
+    [&yaml[..range.start], &edit(&yaml[range.clone()]), &yaml[range.end..]].concat()
 }
 
 fn is_command_key(line: &str) -> bool {
@@ -65,6 +102,8 @@ fn normalize_value(value: &str) -> Option<&str> {
     Some(value.split_whitespace().next()?.trim_matches(['"', '\'']).trim_end_matches('/'))
 }
 
+/// The line before the first container.
+const CONTAINERS_LINE: &str = "\n  containers:\n";
 /// The line that separates the containers from the volumes.
 const VOLUMES_LINE: &str = "\n  volumes:\n";
 
@@ -80,18 +119,11 @@ fn find_data_volume_field<'a>(section: &'a str, key: &str) -> Option<(&'a str, &
 /// Returns the host directory that holds etcd's data. `--data-dir` may be a subdirectory of the
 /// mount. If it is outside the mount, the result is a description for messages rather than a path.
 pub(crate) fn data_path(yaml: &str) -> Option<String> {
-    let (container, volumes) = yaml.split_once(VOLUMES_LINE)?;
-    let (_, mount_path) = find_data_volume_field(container, "mountPath: ")?;
-    let (_, host_path) = find_data_volume_field(volumes, "path: ")?;
-    let mount_path = normalize_value(mount_path)?;
-    let host_path = normalize_value(host_path)?;
-
-    let data_dir = normalized_flag_value(yaml, "data-dir")?;
-    Some(match data_dir.strip_prefix(mount_path) {
-        Some(suffix) if suffix.is_empty() || suffix.starts_with('/') => {
-            format!("{host_path}{suffix}")
-        }
-        _ => format!("{data_dir} of its container"),
+    let container = find_container(yaml)?;
+    let data_dir = container.flag("data-dir").ok()??;
+    Some(match container.resolve(Path::new(&data_dir)) {
+        Ok(path) => path.display().to_string(),
+        Err(_) => format!("{data_dir} of its container"),
     })
 }
 
@@ -103,21 +135,25 @@ pub(crate) fn with_data_path(yaml: &str, path: &str) -> Option<String> {
         Some(section.replacen(item, &new_item, 1))
     };
 
-    let (container, volumes) = yaml.split_once(VOLUMES_LINE)?;
-    let yaml = [replace_path(container, "mountPath: ")?, replace_path(volumes, "path: ")?]
-        .join(VOLUMES_LINE);
+    let range = container_range(yaml);
+    let mut yaml = yaml.to_owned();
+    let container = replace_path(&yaml[range.clone()], "mountPath: ")?;
+    yaml.replace_range(range, &container);
+
+    let (containers, volumes) = yaml.split_once(VOLUMES_LINE)?;
+    let yaml = [containers, &replace_path(volumes, "path: ")?].join(VOLUMES_LINE);
     Some(with_flag(&yaml, "data-dir", path))
 }
 
 /// Replaces the advertise, bind and probe addresses in an API server's manifest with `address`.
 pub(crate) fn with_address(yaml: &str, address: &str) -> String {
-    let Some(old_address) = normalized_flag_value(yaml, "advertise-address") else {
+    let Some(old_address) = flag_value(yaml, "advertise-address") else {
         return yaml.to_owned();
     };
     let address_keys = ["advertise-address", "bind-address", "host: "];
     let replace_address = |line: &str| {
         if address_keys.iter().any(|key| line.contains(key)) {
-            line.replacen(old_address, address, 1)
+            line.replacen(&old_address, address, 1)
         } else {
             line.to_owned()
         }
@@ -126,25 +162,30 @@ pub(crate) fn with_address(yaml: &str, address: &str) -> String {
 }
 
 /// Returns the first URL at which etcd serves clients.
-pub(crate) fn client_url(yaml: &str) -> Option<&str> {
-    normalized_flag_value(yaml, "listen-client-urls")?.split(',').next()
+pub(crate) fn client_url(yaml: &str) -> Option<String> {
+    first_url(yaml, "listen-client-urls")
 }
 
 /// Returns the first URL at which etcd serves metrics, or kubeadm's default.
-pub(crate) fn metrics_url(yaml: &str) -> &str {
-    let urls = flag_value(yaml, "listen-metrics-urls");
-    urls.and_then(|urls| urls.split(',').next()).unwrap_or("http://127.0.0.1:2381")
+pub(crate) fn metrics_url(yaml: &str) -> String {
+    first_url(yaml, "listen-metrics-urls").unwrap_or("http://127.0.0.1:2381".to_owned())
 }
 
-/// Returns a flag's value without comments, quotes or trailing slashes. The value is cut off at
-/// its first space.
-pub(crate) fn normalized_flag_value<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
-    normalize_value(flag_value(yaml, name)?)
+fn first_url(yaml: &str, flag: &str) -> Option<String> {
+    Some(flag_value(yaml, flag)?.split(',').next()?.trim_end_matches('/').to_owned())
 }
 
-/// Returns the value of the flag `--name`.
-pub(crate) fn flag_value<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
-    yaml.lines().find_map(|line| parse_flag_line(line, name))
+/// Returns the value of the flag `--name`, if the manifest is known to set one.
+pub(crate) fn flag_value(yaml: &str, name: &str) -> Option<String> {
+    find_container(yaml)?.flag(name).ok()?
+}
+
+/// Returns whether the flag `--name` is set, or occurs in a manifest that cannot be followed.
+pub(crate) fn may_have_flag(yaml: &str, name: &str) -> bool {
+    match find_container(yaml).map(|container| container.flag(name)) {
+        Some(Ok(value)) => value.is_some(),
+        _ => yaml.contains(name),
+    }
 }
 
 fn parse_flag_line<'a>(line: &'a str, name: &str) -> Option<&'a str> {
@@ -154,7 +195,8 @@ fn parse_flag_line<'a>(line: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns the manifest without the flag `--name`.
 pub(crate) fn without_flag(yaml: &str, name: &str) -> String {
-    yaml.split_inclusive('\n').filter(|line| parse_flag_line(line, name).is_none()).collect()
+    let is_other_line = |line: &&str| parse_flag_line(line, name).is_none();
+    edit_container(yaml, |lines| lines.split_inclusive('\n').filter(is_other_line).collect())
 }
 
 /// Returns the manifest with `--name=value` in the command of its container.
@@ -164,26 +206,35 @@ pub(crate) fn with_flag(yaml: &str, name: &str, value: &str) -> String {
         item.bytes().all(|byte| byte.is_ascii_graphic()) && !item.ends_with(':');
     // Quote the item as JSON, since a JSON string is also a valid YAML string.
     let item = if is_plain_yaml_scalar { item } else { serde_json::Value::from(item).to_string() };
-    let flag_line = format!("    - {item}");
-    let has_flag = yaml.lines().any(|line| parse_flag_line(line, name).is_some());
+    edit_container(yaml, |lines| set_flag_item(lines, name, &item))
+}
+
+fn set_flag_item(container: &str, name: &str, item: &str) -> String {
+    let has_flag = container.lines().any(|line| parse_flag_line(line, name).is_some());
 
     let mut output = String::new();
     let mut follows_command_key = false;
-    for line in yaml.lines() {
+    for line in container.lines() {
+        let content = line.trim_start();
+        let flag_line = format!("{}- {item}", &line[..line.len() - content.len()]);
         let line = if parse_flag_line(line, name).is_some() { &flag_line } else { line };
         output += &format!("{line}\n");
+
         // Insert a new flag after the command's first item, which is the executable.
-        if follows_command_key && !has_flag {
-            output += &format!("{flag_line}\n");
+        if follows_command_key && content.starts_with("- ") {
+            follows_command_key = false;
+            if !has_flag {
+                output += &format!("{flag_line}\n");
+            }
         }
-        follows_command_key = is_command_key(line);
+        follows_command_key |= is_command_key(line);
     }
     output
 }
 
 /// Returns whether the container has a mount at `path`.
 pub(crate) fn has_mount(yaml: &str, path: &str) -> bool {
-    yaml.lines().any(|line| line == format!("    - mountPath: {path}"))
+    yaml[container_range(yaml)].lines().any(|line| line == format!("    - mountPath: {path}"))
 }
 
 /// Mounts the host directory `path` at the same path in the container, if it is not mounted yet.
@@ -193,23 +244,21 @@ pub(crate) fn with_mount(yaml: &str, name: &str, path: &str, option: &str) -> St
         return yaml.to_owned();
     }
 
-    let mut output = String::new();
-    for line in yaml.lines() {
-        output += &format!("{line}\n");
-        if line == "    volumeMounts:" {
-            output += &format!("    - mountPath: {path}\n      name: {name}\n      {option}\n");
-        } else if line == "  volumes:" {
-            output += &format!(
-                "  - hostPath:\n      path: {path}\n      type: DirectoryOrCreate\n    name: {name}\n"
-            );
-        }
-    }
-    output
+    let mount = format!("    - mountPath: {path}\n      name: {name}\n      {option}\n");
+    let volume = format!(
+        "  - hostPath:\n      path: {path}\n      type: DirectoryOrCreate\n    name: {name}\n"
+    );
+    let yaml = edit_container(yaml, |lines| insert_after(lines, "    volumeMounts:", &mount));
+    insert_after(&yaml, "  volumes:", &volume)
 }
 
-/// Returns the image of the first container.
-pub(crate) fn image(yaml: &str) -> Option<&str> {
-    yaml.lines().find_map(|line| line.trim_start().strip_prefix("image: "))
+fn insert_after(yaml: &str, key_line: &str, items: &str) -> String {
+    yaml.lines().flat_map(|line| [line, "\n", if line == key_line { items } else { "" }]).collect()
+}
+
+/// Returns the image of the component's container.
+pub(crate) fn image(yaml: &str) -> Option<String> {
+    Some(find_container(yaml)?.image)
 }
 
 #[cfg(test)]
@@ -243,6 +292,44 @@ mod tests {
     }
 
     #[test]
+    fn comments_in_command_hide_no_flag() {
+        let yaml = MANIFEST
+            .replace("    - etcd\n", "    # - old\n    - etcd\n    # - --name=old\n\n")
+            .replace("--name=node-1\n", "--name=node-1 # new\n");
+        assert_eq!(container_command(&yaml), container_command(MANIFEST));
+        assert_eq!(flag_value(&yaml, "name").as_deref(), Some("node-1"));
+        assert_eq!(container_command(&with_flag(&yaml, "v", "1"))[..2], ["etcd", "--v=1"]);
+    }
+
+    #[test]
+    fn sidecar_is_neither_read_nor_edited() {
+        let sidecar = "  - command:\n    - backup\n    - --name=sidecar\n    image: other\n    \
+                       volumeMounts:\n    - mountPath: /data\n      name: etcd-data\n";
+        let add_sidecar =
+            |yaml: &str| yaml.replace(CONTAINERS_LINE, &format!("{CONTAINERS_LINE}{sidecar}"));
+        let yaml = add_sidecar(MANIFEST);
+        assert_eq!(flag_value(&yaml, "name").as_deref(), Some("node-1"));
+        assert_eq!((image(&yaml), data_path(&yaml)), (image(MANIFEST), data_path(MANIFEST)));
+
+        let edits: [fn(&str) -> String; 5] = [
+            |yaml| with_flag(yaml, "name", "a"),
+            |yaml| with_flag(yaml, "v", "1"),
+            |yaml| without_flag(yaml, "name"),
+            |yaml| with_mount(yaml, "a", "/data", "readOnly: true"),
+            |yaml| with_data_path(yaml, "/srv").unwrap(),
+        ];
+        for edit in edits {
+            assert_eq!(edit(&yaml), add_sidecar(&edit(MANIFEST)));
+        }
+    }
+
+    #[test]
+    fn flag_is_not_absent_from_invalid_manifest() {
+        let yaml = format!("{MANIFEST}\"");
+        assert!(flag_value(&yaml, "data-dir").is_none() && may_have_flag(&yaml, "data-dir"));
+    }
+
+    #[test]
     fn host_data_path_is_found_in_manually_edited_manifest() {
         assert_eq!(data_path(MANIFEST).as_deref(), Some("/var/lib/etcd"));
 
@@ -259,8 +346,9 @@ mod tests {
     fn changing_advertise_address_leaves_etcd_servers_flag_unchanged() {
         let build_manifest = |address| {
             format!(
-                "    - --advertise-address={address}\n    - --etcd-servers=https://192.0.2.1:2379\n        \
-                 host: {address}\n"
+                "spec:\n  containers:\n  - command:\n    - kube-apiserver\n    \
+                 - --advertise-address={address}\n    - --etcd-servers=https://192.0.2.1:2379\n    \
+                 livenessProbe:\n      httpGet:\n        host: {address}\n"
             )
         };
         assert_eq!(
@@ -272,13 +360,13 @@ mod tests {
     #[test]
     fn setting_manifest_flag_replaces_existing_value_or_adds_flag() {
         let yaml = with_flag(MANIFEST, "snapshot-count", "5");
-        assert_eq!(flag_value(&yaml, "snapshot-count"), Some("5"));
+        assert_eq!(flag_value(&yaml, "snapshot-count").as_deref(), Some("5"));
         assert_eq!(yaml.lines().count(), MANIFEST.lines().count());
 
         let yaml = with_flag(MANIFEST, "quota-backend-bytes", "7");
-        assert_eq!(flag_value(&yaml, "quota-backend-bytes"), Some("7"));
+        assert_eq!(flag_value(&yaml, "quota-backend-bytes").as_deref(), Some("7"));
         assert!(yaml.contains("    - etcd\n    - --quota-backend-bytes=7\n"));
-        assert_eq!(flag_value(&yaml, "name"), Some("node-1"));
+        assert_eq!(flag_value(&yaml, "name").as_deref(), Some("node-1"));
     }
 
     #[test]

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use mainstay_config::{ConfigOutcome, ConfigSources, load, table};
-
-use crate::manifest;
+use mainstay_config::table;
+use mainstay_invocation::MemberInvocation;
 
 /// Reason why a member would not start.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,28 +36,25 @@ pub(crate) fn check_new_flags(
 }
 
 fn check_manifest(root: &Path, yaml: &str, is_mainstay: bool) -> Result<(), MemberFlagError> {
-    let command = manifest::container_command(yaml);
-    let args = command.get(1..).unwrap_or_default();
-    let mut flag_names =
-        args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next());
-    if let Some(name) = flag_names.find(|name| !is_mainstay && table::is_extension(name)) {
+    let mut invocation = MemberInvocation::from_manifest(yaml, root)
+        .map_err(|error| MemberFlagError::Refused(format!("{error:#}")))?;
+    let is_missing = |name: &&str| !is_mainstay && table::is_extension(name);
+    if let Some(name) = invocation.flag_names().find(is_missing) {
         return Err(MemberFlagError::Extension(name.to_owned()));
     }
 
-    let read_file = |path: &str| std::fs::read_to_string(root.join(path.trim_start_matches('/')));
-    let sources = ConfigSources { args, env: &[], read_file: &read_file, default_host: &|| None };
-    let error = match load(&sources) {
-        ConfigOutcome::Run { .. } => return Ok(()),
-        ConfigOutcome::Refused { error, .. } => error.to_string(),
-        ConfigOutcome::Print { code: 0, .. } => "it would print a message and exit".to_owned(),
-        ConfigOutcome::Print { stderr, .. } => stderr.lines().next().unwrap_or_default().to_owned(),
-    };
-    Err(MemberFlagError::Refused(error))
+    // The values that the kubelet supplies are the same as for the running member.
+    invocation.unknown.clear();
+    match invocation.load(&mut Vec::new()) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(MemberFlagError::Refused(error.to_string())),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::manifest;
 
     const MANIFEST: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
 
@@ -91,6 +87,15 @@ mod tests {
             validation_error(MANIFEST, "repair-from-peers", "false", false)
                 .contains("only Mainstay")
         );
+    }
+
+    #[test]
+    fn flags_below_comment_and_variables_are_validated() {
+        let yaml = MANIFEST
+            .replace("    - --name=", "    # - --debug\n    - --name=")
+            .replace("    ports:\n", "    env: [{name: ETCD_MAX_WALS, value: '9'}]\n    ports:\n");
+        assert!(validation_error(&yaml, "snapshot-count", "x", true).contains("invalid value"));
+        assert!(validation_error(&yaml, "max-wals", "5", true).contains("ETCD_MAX_WALS"));
     }
 
     #[test]

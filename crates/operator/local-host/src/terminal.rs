@@ -29,9 +29,3 @@ pub fn to_exit_code(result: Result<()>) -> ExitCode {
     report(format_args!("Error: {error:#}"));
     ExitCode::FAILURE
 }
-
-/// Quotes a word of a command that the administrator may paste into a shell.
-pub fn quote(word: impl AsRef<std::ffi::OsStr>) -> String {
-    let word = word.as_ref().to_string_lossy();
-    shlex::try_quote(&word).map_or_else(|_| word.escape_debug().to_string(), String::from)
-}

@@ -1,44 +1,14 @@
 //! The settings with which a deployment starts its member.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_config::{Config, ConfigOutcome, ConfigSources, PEER_URL_DEFAULT};
+use anyhow::{Result, bail, ensure};
+use mainstay_config::{Config, PEER_URL_DEFAULT};
+use mainstay_invocation::{LoadError, LoadedSettings, MemberInvocation};
 use mainstay_startup_files::{StartupCheckError, check_files};
-use serde::{Deserialize, Serialize};
 
 use crate::MemberDir;
-
-/// How a member is started.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct MemberInvocation {
-    /// The `etcd` binary, or `None` if it is in a container's image.
-    pub binary: Option<PathBuf>,
-    /// The arguments after the binary.
-    pub args: Vec<String>,
-    /// The environment.
-    pub env: Vec<(String, String)>,
-    /// The directory that relative paths refer to.
-    pub working_dir: PathBuf,
-    /// For a container, the host's directory for each mount point.
-    pub mounts: Option<BTreeMap<PathBuf, PathBuf>>,
-}
-
-impl MemberInvocation {
-    /// Translates a path as the member sees it into one on this host.
-    pub fn resolve(&self, path: &Path) -> Result<PathBuf> {
-        let path = self.working_dir.join(path);
-        let Some(mounts) = &self.mounts else { return Ok(path) };
-        // Of nested mount points, the innermost one sorts last.
-        let host_path = mounts.iter().rev().find_map(|(mount_point, host_dir)| {
-            Some(host_dir.join(path.strip_prefix(mount_point).ok()?).components().collect())
-        });
-        host_path.with_context(|| format!("{} is not on a volume of the host", path.display()))
-    }
-}
 
 /// A member's settings, parsed exactly as the member will parse them.
 #[derive(Clone, Debug)]
@@ -56,20 +26,10 @@ pub struct MemberSettings {
 impl MemberSettings {
     /// Parses the settings. Fails if the member would refuse them, or keeps its log elsewhere.
     pub fn load(invocation: MemberInvocation) -> Result<MemberSettings> {
-        let MemberInvocation { args, env, .. } = &invocation;
-        let read_file = &|path: &str| {
-            fs::read_to_string(invocation.resolve(Path::new(path)).map_err(io::Error::other)?)
-        };
-        let sources = ConfigSources { args, env, read_file, default_host: &|| None };
-        let config = match mainstay_config::load(&sources) {
-            ConfigOutcome::Run { config, .. } => config,
-            ConfigOutcome::Refused { error, .. } => {
-                bail!("the member's settings are invalid: {error}")
-            }
-            ConfigOutcome::Print { stderr, .. } => bail!(
-                "these flags do not start a member: {}",
-                stderr.lines().next().unwrap_or_default()
-            ),
+        let LoadedSettings { config, flags } = match invocation.load(&mut Vec::new()) {
+            Ok(settings) => settings,
+            Err(LoadError::Unknown(error)) => bail!("the member's settings are unknown: {error}"),
+            Err(LoadError::Invalid(error)) => bail!("the member's settings are invalid: {error}"),
         };
         if let Some(wal_dir) = &config.wal_dir {
             bail!(
@@ -78,7 +38,6 @@ impl MemberSettings {
             );
         }
 
-        let flags = mainstay_config::list_set_flags(&sources).unwrap_or_default();
         let data_dir = MemberDir::new(&invocation.resolve(&config.data_dir)?);
         Ok(MemberSettings { config, data_dir, invocation, flags })
     }

@@ -197,7 +197,9 @@ fn build_trial_command(
     ]);
 
     let mut command = Command::new(binary);
-    command.current_dir(&settings.invocation.working_dir).env_clear();
+    let working_dir = settings.invocation.working_dir.as_ref();
+    command.current_dir(working_dir.context("the member's working directory is unknown")?);
+    command.env_clear();
     let other_variables = settings.invocation.env.iter().cloned();
     // systemd would take the trial's notifications for those of the unit.
     command.envs(other_variables.filter(|(name, _)| {

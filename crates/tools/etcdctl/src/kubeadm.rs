@@ -1,12 +1,16 @@
 //! The defaults that `--kubeadm` provides. Explicit flags take precedence over them.
 
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::Path;
 
+use anyhow::Result;
 use mainstay_cli::archive::ArchiveSourceArgs;
 use mainstay_cli::etcdctl::GlobalArgs;
-use serde_json::Value;
+use mainstay_invocation::MemberInvocation;
+use mainstay_user_files::text;
 
 use crate::error::EtcdctlError;
+use crate::output::print_error;
 
 pub(crate) const MANIFEST_PATH: &str = "/etc/kubernetes/manifests/etcd.yaml";
 const PKI_DIR: &str = "/etc/kubernetes/pki/etcd";
@@ -32,10 +36,13 @@ pub(crate) fn apply_archive_defaults(source: &mut ArchiveSourceArgs) -> Result<(
         return Ok(());
     }
 
-    let manifest = std::fs::read_to_string(MANIFEST_PATH).unwrap_or_default();
-    let pod: Value = serde_saphyr::from_str(&manifest).unwrap_or_default();
-    apply_pod_archive_flags(source, &pod["spec"]);
-    if pod.is_null() {
+    let manifest = text::read(MANIFEST_PATH);
+    let is_missing = manifest.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    let result = manifest.map_err(Into::into).and_then(|yaml| apply_archive_flags(source, &yaml));
+    if let Err(error) = result {
+        if !is_missing {
+            print_error(&format!("Warning: {MANIFEST_PATH} is not used: {error:#}"));
+        }
         // The manifest is moved away during a restore, so try the paths from
         // docs/kubernetes/kubeadm.md.
         let find_pki_file = |name| Some(Path::new(PKI_DIR).join(name)).filter(|path| path.exists());
@@ -53,44 +60,24 @@ pub(crate) fn apply_archive_defaults(source: &mut ArchiveSourceArgs) -> Result<(
     Ok(())
 }
 
-fn apply_pod_archive_flags(source: &mut ArchiveSourceArgs, pod_spec: &Value) {
-    let container = &pod_spec["containers"][0];
-    let find_flag_value = |name: &str| {
-        let args = array_items(&container["command"]).chain(array_items(&container["args"]));
-        args.filter_map(|arg| arg.as_str()?.strip_prefix(name)?.strip_prefix('=')).next_back()
-    };
-    let to_host_path = |path: &str| path_on_host(pod_spec, Path::new(path));
+fn apply_archive_flags(source: &mut ArchiveSourceArgs, manifest: &str) -> Result<()> {
+    let mut invocation = MemberInvocation::from_manifest(manifest, Path::new("/"))?;
+    // The image may be a newer release, with additional flags.
+    invocation.remove_rejected_flags();
+    let flags = invocation.load(&mut Vec::new())?.flags;
+    let find_flag = |name| flags.get(name).map(String::as_str).filter(|value| !value.is_empty());
+    let to_host_path = |path: &str| invocation.resolve(Path::new(path)).unwrap_or(path.into());
 
-    let url = find_flag_value("--archive-url").map(|url| match url.strip_prefix("file://") {
+    let url = find_flag("archive-url").map(|url| match url.strip_prefix("file://") {
         Some(path) => format!("file://{}", to_host_path(path).display()),
         None => url.to_owned(),
     });
     source.url = source.url.take().or(url);
     source.archive_config =
-        source.archive_config.take().or(find_flag_value("--archive-config").map(to_host_path));
+        source.archive_config.take().or(find_flag("archive-config").map(to_host_path));
     source.archive_keys =
-        source.archive_keys.take().or(find_flag_value("--archive-keys").map(to_host_path));
-}
-
-/// Maps a path in the pod's first container to the host, using the most specific `hostPath`
-/// mount. Returns the path unchanged if no such mount contains it.
-pub(crate) fn path_on_host(pod_spec: &Value, path: &Path) -> PathBuf {
-    let resolve_in_mount = |mount: &Value| {
-        let relative_path = path.strip_prefix(mount["mountPath"].as_str()?).ok()?;
-        let volume =
-            array_items(&pod_spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
-        let host_dir = Path::new(volume["hostPath"]["path"].as_str()?);
-        Some((relative_path.iter().count(), host_dir.iter().chain(relative_path).collect()))
-    };
-
-    let best_match =
-        array_items(&pod_spec["containers"][0]["volumeMounts"]).filter_map(resolve_in_mount).min();
-    best_match.map_or_else(|| path.into(), |(_, path)| path)
-}
-
-/// Iterates over the elements of a JSON array. Any other value is treated as empty.
-pub(crate) fn array_items(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+        source.archive_keys.take().or(find_flag("archive-keys").map(to_host_path));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -98,14 +85,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn archive_flags_in_pod_spec_are_mapped_to_host_paths() {
-        let pod_spec = serde_json::json!({
-            "containers": [{
-                "command": ["etcd", "--archive-url=file:///archive/a", "--archive-keys=/keys.yaml"],
-                "volumeMounts": [{"name": "archive", "mountPath": "/archive"}],
-            }],
-            "volumes": [{"name": "archive", "hostPath": {"path": "/mnt/nfs"}}],
-        });
+    fn archive_settings_of_etcd_container_are_mapped_to_host_paths() {
+        let manifest = "
+spec:
+  containers:
+  - {name: sidecar, command: [backup, --archive-config=/other]}
+  - name: etcd
+    command: [etcd, --newer-flag=1, --archive-url, 'file:///archive/a']
+    env: [{name: ETCD_ARCHIVE_KEYS, value: /keys.yaml}]
+    volumeMounts: [{name: archive, mountPath: /archive}]
+  volumes: [{name: archive, hostPath: {path: /mnt/nfs}}]
+---
+";
         let mut source = ArchiveSourceArgs {
             url: None,
             archive_config: None,
@@ -113,7 +104,7 @@ mod tests {
             timeline: None,
         };
 
-        apply_pod_archive_flags(&mut source, &pod_spec);
+        apply_archive_flags(&mut source, manifest).unwrap();
         assert_eq!(source.url.unwrap(), "file:///mnt/nfs/a");
         assert_eq!(source.archive_keys, Some("/keys.yaml".into()));
         assert_eq!(source.archive_config, None);

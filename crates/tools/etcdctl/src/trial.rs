@@ -11,7 +11,6 @@ mod copy;
 mod download;
 mod feed;
 mod follow;
-mod member_config;
 mod outcome;
 mod resources;
 mod startup;
@@ -27,6 +26,7 @@ use mainstay_cli::progress;
 use mainstay_client::{Client, ClientOptions, http_get};
 use mainstay_diagnostics::ScrapedMetrics;
 use mainstay_env_os::StopSignals;
+use mainstay_invocation::MemberInvocation;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -37,7 +37,6 @@ use crate::session::Session;
 use compare::TrialComparator;
 use copy::{TrialCopy, TrialDir};
 use feed::{ChangeFeed, ChangeReceiver};
-use member_config::MemberConfig;
 use outcome::{SideBySide, TrialError, TrialOutcome};
 use resources::{MemoryLimit, run_at_low_priority};
 
@@ -66,11 +65,13 @@ pub(crate) async fn run(session: &Session, args: &TrialArgs) -> Result<(), Etcdc
         .or(session.flags.kubeadm.then(|| PathBuf::from(kubeadm::MANIFEST_PATH)));
     let memory_limit = MemoryLimit::parse(&args.memory)
         .map_err(|error| EtcdctlError::bad_args(error.to_string()))?;
-    let read_config = |path: &Path| {
-        MemberConfig::read(path)
-            .map_err(|error| EtcdctlError::bad_args(format!("{}: {error:#}", path.display())))
+    let read_invocation = |path: &Path| {
+        MemberInvocation::from_file(path).map_err(|error| {
+            let advice = startup::LITERAL_VALUES_HINT;
+            EtcdctlError::bad_args(format!("{}: {error:#}. {advice}", path.display()))
+        })
     };
-    let member_config = config_path.as_deref().map(read_config).transpose()?;
+    let invocation = config_path.as_deref().map(read_invocation).transpose()?;
 
     resources::raise_oom_score();
     let trial_run = TrialRun {
@@ -84,7 +85,7 @@ pub(crate) async fn run(session: &Session, args: &TrialArgs) -> Result<(), Etcdc
     };
 
     let trial_future = async {
-        trial_run.check_startup(member_config).await?;
+        trial_run.check_startup(invocation).await?;
         trial_run.replicate_with_restarts().await
     };
     let interruption = async {
@@ -139,16 +140,17 @@ impl TrialRun<'_> {
     }
 
     /// Checks the member's settings and files, and records its memory use before the trial.
-    async fn check_startup(&self, config: Option<MemberConfig>) -> Result<(), TrialError> {
+    async fn check_startup(&self, invocation: Option<MemberInvocation>) -> Result<(), TrialError> {
         let (endpoint, status) = self.find_reachable_member().await?;
         let baseline_metrics = fetch_metrics(&endpoint, &self.session.client_options()).await;
         self.outcome.borrow_mut().baseline_metrics = baseline_metrics;
 
-        if let Some(config) = config {
-            let findings =
-                run_at_low_priority(move || Ok(startup::check_member_config(config, &status)))
-                    .await?;
-            self.outcome.borrow_mut().findings = findings;
+        if let Some(invocation) = invocation {
+            let check = move || Ok(startup::check_member(invocation, &status));
+            let (member, findings) = run_at_low_priority(check).await?;
+            let mut outcome = self.outcome.borrow_mut();
+            outcome.member = member;
+            outcome.findings = findings;
         }
         Ok(())
     }

@@ -1,11 +1,11 @@
 //! The supervisor's flags, and the settings that it derives from the member's flags.
 
-use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use mainstay_config::{Config, Url};
-use mainstay_restore::{MemberInvocation, MemberSettings, Risk};
+use mainstay_invocation::MemberInvocation;
+use mainstay_restore::{MemberSettings, Risk};
 
 /// Flags of `supervise`.
 #[derive(Clone, Debug, clap::Args)]
@@ -112,7 +112,8 @@ impl SupervisorSettings<'_> {
     /// Reads the password, which may change while the supervisor runs.
     pub(super) fn root_password(&self) -> Result<Option<String>> {
         let Some(path) = &self.flags.root_password_file else { return Ok(None) };
-        let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
+        let text =
+            mainstay_user_files::text::read(path).with_context(|| path.display().to_string())?;
         let password = text.trim_end_matches('\n');
         ensure!(!password.is_empty(), "{} has no password", path.display());
         Ok(Some(password.to_owned()))
@@ -126,8 +127,8 @@ pub(crate) fn inherit_invocation(binary: PathBuf, args: &[String]) -> Result<Mem
         binary: Some(binary),
         args: args.to_vec(),
         env: std::env::vars_os().map(|(name, value)| (escape(&name), escape(&value))).collect(),
-        working_dir: std::env::current_dir()?,
-        mounts: None,
+        working_dir: Some(std::env::current_dir()?),
+        ..MemberInvocation::default()
     })
 }
 

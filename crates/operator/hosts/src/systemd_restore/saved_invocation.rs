@@ -8,8 +8,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use mainstay_invocation::MemberInvocation;
 use mainstay_local_host::files::{none_if_not_found, write_atomically};
-use mainstay_restore::{MemberInvocation, MemberSettings, RestoreRecord};
+use mainstay_restore::{MemberSettings, RestoreRecord};
 
 const STATE_DIR: &str = "/var/lib/mainstay-operator";
 

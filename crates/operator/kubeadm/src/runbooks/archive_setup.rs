@@ -276,7 +276,7 @@ fn verify(host: &RunbookHost, member: &MemberSettings, timeout: Duration) -> Res
 }
 
 fn fetch_metrics(yaml: &str) -> Result<String> {
-    block_on(http_get(manifest::metrics_url(yaml), &ClientOptions::default(), "/metrics"))
+    block_on(http_get(&manifest::metrics_url(yaml), &ClientOptions::default(), "/metrics"))
 }
 
 fn read_metric(yaml: &str, name: &str) -> Result<f64> {

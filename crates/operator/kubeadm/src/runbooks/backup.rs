@@ -4,9 +4,11 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
+use mainstay_invocation::Pod;
 use mainstay_local_host::process::{run_to_completion, tool_command};
 use mainstay_local_host::terminal::print_line;
 use mainstay_restore::{Risk, SavedBackup, save_backup};
+use mainstay_user_files::text;
 
 use super::host::{EtcdctlTarget, KUBERNETES_PODS, MANIFESTS_DIR, RESOURCES_DIR, RunbookHost};
 use super::{ClusterBackupArgs, KubeadmBackupArgs, resources};
@@ -144,12 +146,14 @@ fn resolve_kubeadm_member(
         String::new()
     } else {
         let error_context = || format!("{} cannot be read: {ADVICE}", manifest_path.display());
-        fs::read_to_string(&manifest_path).with_context(error_context)?
+        let manifest = text::read(&manifest_path).with_context(error_context)?;
+        Pod::parse(&manifest).with_context(error_context)?;
+        manifest
     };
 
     let endpoint = args
         .endpoint
-        .as_deref()
+        .clone()
         .or_else(|| manifest::client_url(&manifest))
         .with_context(|| format!("etcd.yaml has no client URL: {ADVICE}"))?;
 
@@ -162,5 +166,5 @@ fn resolve_kubeadm_member(
     for file in tls_files.iter().flatten() {
         File::open(file).with_context(|| format!("{} cannot be read", file.display()))?;
     }
-    Ok(EtcdctlTarget { endpoint: endpoint.to_owned(), tls: tls_files })
+    Ok(EtcdctlTarget { endpoint, tls: tls_files })
 }

@@ -128,7 +128,7 @@ pub(super) fn create_cluster_client(
 ) -> anyhow::Result<BlockingClusterClient> {
     let mut flags = OperatorArgs::parse_from(["mainstay-operator"]);
     flags.root.clone_from(&host.root);
-    flags.node_name = manifest::normalized_flag_value(etcd_manifest, "name").map(str::to_owned);
+    flags.node_name = manifest::flag_value(etcd_manifest, "name");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(BlockingClusterClient { context: OperatorContext::new(flags)?, runtime })
 }

@@ -18,12 +18,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use mainstay_etcd_admin::LOCAL_ENDPOINT;
 use mainstay_local_host::files::{format_now, none_if_not_found, write_atomically};
-use mainstay_local_host::terminal::{print, print_line, quote};
+use mainstay_local_host::terminal::{print, print_line};
 use mainstay_local_host::wait::poll_until;
 use mainstay_restore::{
     ApiServerKeys, Backup, CurrentData, LocalDeployment, MemberDir, RestoreIntent, RestoreRecord,
     StagingDir, new_old_data_name,
 };
+use mainstay_types::shell_quote;
 
 use super::ClusterRestoreArgs;
 use super::from_archive::{self, OtherHosts};
@@ -131,7 +132,7 @@ impl LocalDeployment for StaticPods<'_> {
         // This flag also finds the settings and keys of the archive.
         match current {
             CurrentData::Member { endpoint, .. } if endpoint != LOCAL_ENDPOINT => {
-                format!("etcdctl --kubeadm --endpoints {}", quote(endpoint))
+                format!("etcdctl --kubeadm --endpoints {}", shell_quote(endpoint))
             }
             _ => "etcdctl --kubeadm".to_owned(),
         }

@@ -1,21 +1,21 @@
 //! Reads and validates the manifests of a restore while the control plane is still running.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_config::{ConfigOutcome, ConfigSources};
 use mainstay_env_os::OsDisk;
+use mainstay_invocation::{MemberInvocation, Pod};
 use mainstay_local_host::files::{list_dir, none_if_not_found};
-use mainstay_local_host::terminal::{print_line, quote};
+use mainstay_local_host::terminal::print_line;
 use mainstay_restore::{
     BackupSource, ConsentArgs, EarlierRecord, LocalDeployment as _, LocalRestore, MemberDir,
-    MemberInvocation, MemberSettings, RestoreProgress, RestoreRecord, describe_other_directory,
-    split_old_data_path,
+    MemberSettings, RestoreProgress, RestoreRecord, describe_other_directory, split_old_data_path,
 };
 use mainstay_snapshot_file::scan_changes;
+use mainstay_types::shell_quote;
+use mainstay_user_files::text;
 use rustix::fs::Access;
 
 use super::ClusterRestoreArgs;
@@ -33,6 +33,8 @@ use crate::{agent, kubeadm, manifest};
 
 /// etcd's default data directory under both kubeadm and OpenShift.
 const DEFAULT_DATA_DIR: &str = "/var/lib/etcd";
+const RESTORE_POD_ADVICE: &str =
+    "pass --restore-pod with a manifest like deploy/restore-etcd-pod.yaml";
 pub(super) const API_SERVER: &str = "kube-apiserver";
 
 /// The validated inputs of a restore or an abort.
@@ -116,8 +118,8 @@ pub(super) fn plan_abort<'a>(
     {
         let restore_command = format!("{} NAME", args.format_command());
         let steps = earlier.describe_steps("mainstay-operator old-data list", &restore_command);
-        let saved_dir = quote(earlier.settings_dir());
-        let manifests_dir = quote(host.path(MANIFESTS_DIR));
+        let saved_dir = shell_quote(earlier.settings_dir());
+        let manifests_dir = shell_quote(host.path(MANIFESTS_DIR));
         bail!(
             "{steps}\nThis starts the pods: cp -n {saved_dir}/{{etcd,kube-}}*.yaml {manifests_dir}"
         );
@@ -281,9 +283,8 @@ fn use_resources(pods: &mut StaticPods<'_>, resources: ResourceArchive) -> Resul
         if pods.layout == HostLayout::Kubeadm && pod == API_SERVER {
             // The backup may be another host's, and kubeadm writes the address into the manifest.
             let local_yaml = read_kubeadm_manifest(pods.host, pod, true)?;
-            if let Some(address) = manifest::normalized_flag_value(&local_yaml, "advertise-address")
-            {
-                yaml = manifest::with_address(&yaml, address);
+            if let Some(address) = manifest::flag_value(&local_yaml, "advertise-address") {
+                yaml = manifest::with_address(&yaml, &address);
             }
         }
         pods.manifests.insert(pod, yaml);
@@ -409,15 +410,17 @@ fn read_restore_pod(
 }
 
 pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>> {
-    none_if_not_found(fs::read_to_string(path))
+    none_if_not_found(text::read(path))
         .with_context(|| format!("{} cannot be read", path.display()))
 }
 
 /// Points etcd's manifest at kubeadm's data directory, to which `kubeadm upgrade` would switch.
 fn reset_data_path(yaml: &str, args: &ClusterRestoreArgs) -> Result<String> {
-    let flag_value = manifest::normalized_flag_value(yaml, "data-dir").unwrap_or_default();
+    let container = Pod::parse(yaml).and_then(|pod| pod.find_container("etcd", Path::new("/")));
+    let flag_value = container.and_then(|container| container.flag("data-dir"));
+    let flag_value = flag_value.with_context(describe_unusable_manifest)?.unwrap_or_default();
     ensure!(
-        args.data_dir.is_some() || flag_value == DEFAULT_DATA_DIR,
+        args.data_dir.is_some() || flag_value.trim_end_matches('/') == DEFAULT_DATA_DIR,
         "etcd.yaml has --data-dir={flag_value}: pass --data-dir with the dataDir of kubeadm-config, \
          which is usually {DEFAULT_DATA_DIR}"
     );
@@ -427,30 +430,21 @@ fn reset_data_path(yaml: &str, args: &ClusterRestoreArgs) -> Result<String> {
 
 /// Reads the member's settings from its manifest.
 pub(super) fn load_member_settings(host: &RunbookHost, yaml: &str) -> Result<MemberSettings> {
-    let mut invocation = MemberInvocation::from_manifest(yaml, "etcd", &host.root)?;
-    let args = &mut invocation.args;
-    let is_etcd = |word: &String| !word.starts_with('-') && Path::new(word).ends_with("etcd");
-    args.drain(..args.iter().rposition(is_etcd).map_or(0, |index| index + 1));
+    let mut invocation = MemberInvocation::from_manifest(yaml, &host.root)
+        .with_context(describe_unusable_manifest)?;
     // The image may be a newer etcd, whose additional flags do not affect a restore.
-    args.retain(|arg| !is_unknown_flag(arg));
+    invocation.remove_rejected_flags();
 
-    let settings = MemberSettings::load(invocation);
-    let advice = "pass --restore-pod with a manifest like deploy/restore-etcd-pod.yaml";
-    let settings =
-        settings.with_context(|| format!("cannot use etcd's manifest; correct it, or {advice}"))?;
+    let settings = MemberSettings::load(invocation).with_context(describe_unusable_manifest)?;
     for name in ["name", "initial-advertise-peer-urls"] {
         ensure!(
             settings.is_set(name),
-            "etcd's manifest lacks a literal --{name}; add it, or {advice}"
+            "etcd's manifest lacks a literal --{name}; add it, or {RESTORE_POD_ADVICE}"
         );
     }
     Ok(settings)
 }
 
-/// Returns whether `arg` has the form `--name=value`, and Mainstay's parser rejects it.
-fn is_unknown_flag(arg: &str) -> bool {
-    let read_file = &|_: &str| Ok(String::new());
-    let args = [arg.to_owned()];
-    let sources = ConfigSources { args: &args, env: &[], read_file, default_host: &|| None };
-    arg.contains('=') && matches!(mainstay_config::load(&sources), ConfigOutcome::Print { .. })
+fn describe_unusable_manifest() -> String {
+    format!("cannot use etcd's manifest; correct it, or {RESTORE_POD_ADVICE}")
 }

@@ -4,13 +4,14 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
+use mainstay_invocation::Pod;
+use mainstay_user_files::{text, yaml};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::ciphers::Cipher;
 use super::stored::{Envelope, Resource};
-use crate::MemberInvocation;
 
 const API_SERVER: &str = "kube-apiserver";
 /// Where kubeadm and the installers that build on it keep the API server's manifest.
@@ -79,8 +80,12 @@ pub(super) enum Readability {
 impl ApiServerKeys {
     /// Reads the keys of the API server on this host, if it is a static pod.
     pub fn find_on_host() -> Result<ApiServerKeys> {
-        let yaml = fs::read_to_string(MANIFEST_PATH)
-            .map_err(|_| anyhow!("this host has no {MANIFEST_PATH}"))?;
+        let yaml = match text::read(MANIFEST_PATH) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                bail!("this host has no {MANIFEST_PATH}")
+            }
+            result => result.context(MANIFEST_PATH)?,
+        };
         ApiServerKeys::from_manifest(&yaml, Path::new("/"), |path| fs::read(path))
     }
 
@@ -91,28 +96,32 @@ impl ApiServerKeys {
         root: &Path,
         read_file: impl FnOnce(&Path) -> std::io::Result<Vec<u8>>,
     ) -> Result<ApiServerKeys> {
-        let invocation = MemberInvocation::from_manifest(yaml, API_SERVER, root)?;
-        let args = &invocation.args;
-        let etcd_prefix = find_flag(args, "--etcd-prefix").unwrap_or(DEFAULT_ETCD_PREFIX);
-        let etcd_prefix = format!("/{}/", etcd_prefix.trim_matches('/'));
-        let Some(flag_value) = find_flag(args, "--encryption-provider-config") else {
+        let pod = Pod::parse(yaml).context("the API server's manifest is invalid")?;
+        let container = pod.find_container(API_SERVER, root)?;
+        let find_flag = |name| -> Result<Option<String>> {
             // OpenShift starts it through a script, with the flags in another file.
-            let is_direct = args.first().is_some_and(|word| Path::new(word).ends_with(API_SERVER));
-            ensure!(is_direct, "the API server's manifest does not show its flags");
+            let value = container.flag(name);
+            let value = value.context("the API server's manifest does not show its flags")?;
+            Ok(value.filter(|value| !value.is_empty()))
+        };
+
+        let etcd_prefix = find_flag("etcd-prefix")?.unwrap_or(DEFAULT_ETCD_PREFIX.to_owned());
+        let etcd_prefix = format!("/{}/", etcd_prefix.trim_matches('/'));
+        let Some(flag_value) = find_flag("encryption-provider-config")? else {
             return Ok(ApiServerKeys { path: None, etcd_prefix, rules: Vec::new() });
         };
 
-        let path = invocation.resolve(Path::new(flag_value))?;
+        let path = container.resolve(Path::new(&flag_value))?;
         let rules = match read_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             result => {
                 let name = path.display();
                 let bytes = result.with_context(|| format!("{name} cannot be read"))?;
-                // The parser's message could quote a key.
-                let config: EncryptionConfiguration =
-                    serde_saphyr::from_str(&String::from_utf8_lossy(&bytes))
-                        .map_err(|_| anyhow!("{name} is not a valid EncryptionConfiguration"))?;
-                config.resources
+                let config: yaml::Document<EncryptionConfiguration> =
+                    yaml::parse_leniently(&text::decode_lossy(&bytes)).map_err(|error| {
+                        anyhow!("{name} is not a valid EncryptionConfiguration: {error}")
+                    })?;
+                config.value.resources
             }
         };
         Ok(ApiServerKeys { path: Some(path), etcd_prefix, rules })
@@ -193,14 +202,4 @@ impl KmsPlugin {
         self.api_version.as_deref().unwrap_or("v1") == envelope.version
             && envelope.strip_name(&self.name).is_some()
     }
-}
-
-/// Returns the last value of a flag, unless that is empty.
-fn find_flag<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
-    let mut values =
-        args.iter().enumerate().filter_map(|(index, arg)| match arg.strip_prefix(flag)? {
-            "" => args.get(index + 1).map(String::as_str),
-            rest => rest.strip_prefix('='),
-        });
-    values.next_back().filter(|value| !value.is_empty())
 }

@@ -90,6 +90,14 @@ pub(super) struct StartupFinding {
     pub(super) text: String,
 }
 
+/// The member whose settings were checked, by which the user can tell that they are the right ones.
+#[derive(Debug)]
+pub(super) struct CheckedMember {
+    pub(super) name: String,
+    /// The path that the member sees.
+    pub(super) data_dir: String,
+}
+
 /// The result of a comparison that found no difference.
 #[derive(Debug, Default)]
 pub(super) struct ComparisonSummary {
@@ -130,6 +138,7 @@ pub(super) struct ListTiming {
 #[derive(Default)]
 pub(super) struct TrialOutcome {
     config_path: Option<String>,
+    pub(super) member: Option<CheckedMember>,
     pub(super) findings: Vec<StartupFinding>,
     /// The version and endpoint of the measured member. Empty until a copy has started.
     pub(super) source_description: String,
@@ -218,7 +227,10 @@ impl TrialOutcome {
         let format_finding = |finding: &StartupFinding| {
             format!("{}: {}: {}", finding.severity.name(), finding.subject, finding.text)
         };
-        report.notes = self.findings.iter().map(format_finding).collect();
+        report.notes.extend(self.member.as_ref().map(|CheckedMember { name, data_dir }| {
+            format!("These settings have the name {name} and the data directory {data_dir}.")
+        }));
+        report.notes.extend(self.findings.iter().map(format_finding));
         report
     }
 
@@ -335,6 +347,8 @@ impl TrialOutcome {
 
         json!({
             "would_start": self.would_mainstay_start(),
+            "name": self.member.as_ref().map(|member| &member.name),
+            "data_dir": self.member.as_ref().map(|member| &member.data_dir),
             "findings": self.findings.iter().map(finding_to_json).collect::<Vec<_>>(),
             "equal": self.has_equal_data(),
             "revision": self.last_comparison.as_ref().map(|summary| summary.revision),

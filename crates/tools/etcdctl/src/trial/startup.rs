@@ -4,23 +4,25 @@
 //! The user must be able to roll back, so no finding may suggest a change that their current etcd
 //! would reject.
 
-use std::cell::Cell;
-use std::io;
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use mainstay_config::table::{self, FlagSupport};
-use mainstay_config::{Config, ConfigNotice, ConfigOutcome, ConfigSources, load};
+use mainstay_config::{Config, ConfigNotice};
 use mainstay_env_os::OsDisk;
 use mainstay_etcdutl::v2store::{self, V2Content};
+use mainstay_invocation::{LoadError, MemberInvocation, Remark};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_startup_files::{StartupCheckError, check_files};
 use mainstay_types::{DataDir, MIN_COMPATIBLE_VERSIONS, Version};
 
-use super::member_config::MemberConfig;
-use super::outcome::{Severity, StartupFinding};
+use super::outcome::{CheckedMember, Severity, StartupFinding};
 
 const FIX_HINT: &str = "Fix this in a way that your etcd also accepts, and run the trial again";
+pub(super) const LITERAL_VALUES_HINT: &str =
+    "Pass a file that has the member's flags or ETCD_ variables with literal values";
+const ACCESS_HINT: &str = "Run the trial on the member's host, as root or as the member's user";
 
 fn refusal_finding(subject: impl Into<String>, text: impl Into<String>) -> StartupFinding {
     StartupFinding { severity: Severity::Refused, subject: subject.into(), text: text.into() }
@@ -38,15 +40,15 @@ fn note_finding(subject: impl Into<String>, text: impl Into<String>) -> StartupF
 }
 
 /// Checks a member's settings, and the files and data directory they refer to.
-pub(super) fn check_member_config(
-    mut member_config: MemberConfig,
+pub(super) fn check_member(
+    mut invocation: MemberInvocation,
     status: &pb::StatusResponse,
-) -> Vec<StartupFinding> {
-    let reason =
-        "only the cluster knows its value. Pass a copy of the manifest with literal values";
-    let mut findings: Vec<_> =
-        member_config.unresolved.iter().map(|name| unchecked_finding(name, reason)).collect();
-    let Some(config) = check_settings(&mut member_config, &mut findings) else { return findings };
+) -> (Option<CheckedMember>, Vec<StartupFinding>) {
+    let to_note = |Remark { subject, text }| note_finding(subject, text);
+    let mut findings = Vec::from_iter(invocation.ignored.drain(..).map(to_note));
+    let Some(config) = check_settings(&mut invocation, &mut findings) else {
+        return (None, findings);
+    };
 
     if config.cors.is_empty() {
         findings.push(note_finding(
@@ -56,7 +58,7 @@ pub(super) fn check_member_config(
         ));
     }
 
-    for (subject, result) in check_files(&config, &|path| member_config.resolve_host_path(path)) {
+    for (subject, result) in check_files(&config, &|path| resolve_readable(&invocation, path)) {
         match result {
             Ok(()) => {}
             Err(StartupCheckError::Inaccessible(error)) => {
@@ -71,7 +73,7 @@ pub(super) fn check_member_config(
     // A cluster of version 3.6 or later cannot write v2 keys.
     let may_have_v2_keys = status.storage_version.parse().ok() < Some(Version::major_minor(3, 6));
     if may_have_v2_keys && !config.drops_v2_keys {
-        match find_v2_keys(&member_config, &config, status) {
+        match find_v2_keys(&invocation, &config, status) {
             Ok(None) => {}
             Ok(Some(content)) => findings.push(refusal_finding(
                 "v2 keys",
@@ -84,77 +86,61 @@ pub(super) fn check_member_config(
             Err(error) => findings.push(unchecked_finding("v2 keys", error)),
         }
     }
-    findings
+
+    let data_dir = config.data_dir.display().to_string();
+    (Some(CheckedMember { name: config.name, data_dir }), findings)
 }
 
 /// Loads the settings. Flags that cannot be parsed are reported and left out, so that one trial
 /// finds all of them.
 fn check_settings(
-    member_config: &mut MemberConfig,
+    invocation: &mut MemberInvocation,
     findings: &mut Vec<StartupFinding>,
 ) -> Option<Box<Config>> {
-    member_config.flags.retain(|args| {
-        let sources = ConfigSources {
-            args,
-            env: &[],
-            read_file: &|_| Ok(String::new()),
-            default_host: &|| None,
-        };
-        let ConfigOutcome::Print { stderr, .. } = load(&sources) else { return true };
-        let error = stderr.lines().next().unwrap_or("does not start a member");
-        findings.push(refusal_finding(
-            format!("--{}", flag_name(&args[0])),
-            format!("{error}. {FIX_HINT}"),
-        ));
-        false
-    });
-
-    let access_error = Cell::new(None);
-    let read_file = &|path: &str| match member_config.resolve_host_path(Path::new(path)) {
-        Ok(path) => std::fs::read_to_string(path),
-        Err(error) => {
-            access_error.set(Some(error));
-            Err(io::ErrorKind::Other.into())
+    // With a part missing, even a refusal could be wrong.
+    if !invocation.unknown.is_empty() {
+        for Remark { subject, text } in &invocation.unknown {
+            findings.push(unchecked_finding(subject, format!("{text}. {LITERAL_VALUES_HINT}")));
         }
-    };
+        return None;
+    }
 
-    let args = &member_config.flags.concat();
-    let error = match load(&ConfigSources {
-        args,
-        env: &member_config.env,
-        read_file,
-        default_host: &|| None,
-    }) {
-        ConfigOutcome::Run { config, notices } => {
-            findings.extend(notices.into_iter().filter_map(notice_to_finding));
-            findings.extend(
-                member_config
-                    .flags
-                    .iter()
-                    .filter_map(|flag| check_ignored_flag(flag_name(&flag[0]))),
-            );
-            return Some(config);
+    for Remark { subject, text } in invocation.remove_rejected_flags() {
+        findings.push(refusal_finding(subject, format!("{text}. {FIX_HINT}")));
+    }
+
+    let mut notices = Vec::new();
+    let result = invocation.load(&mut notices);
+    findings.extend(notices.into_iter().filter_map(notice_to_finding));
+    findings.extend(invocation.flag_names().filter_map(check_ignored_flag));
+
+    findings.push(match result {
+        Ok(settings) => return Some(settings.config),
+        Err(LoadError::Unknown(error)) => {
+            unchecked_finding("settings", format!("{error}. {ACCESS_HINT}"))
         }
-        ConfigOutcome::Refused { error, .. } => error.to_string(),
-        ConfigOutcome::Print { .. } => "these flags do not start a member".to_owned(),
-    };
-
-    findings.push(match access_error.take() {
-        Some(error) => unchecked_finding("settings", error),
-        None => refusal_finding("settings", format!("{error}. {FIX_HINT}")),
+        Err(LoadError::Invalid(error)) => {
+            refusal_finding("settings", format!("{error}. {FIX_HINT}"))
+        }
     });
     None
 }
 
-fn flag_name(flag: &str) -> &str {
-    flag.trim_start_matches('-').split('=').next().unwrap_or_default()
+/// Returns this host's path for a path in the member's settings, if it can be opened.
+fn resolve_readable(invocation: &MemberInvocation, path: &Path) -> Result<PathBuf> {
+    let path = invocation.resolve(path).map_err(|error| {
+        anyhow!("{error}. Pass a copy of the settings with absolute paths of this host")
+    })?;
+    File::open(&path)
+        .map_err(|error| anyhow!("cannot open {}: {error}. {ACCESS_HINT}", path.display()))?;
+    Ok(path)
 }
 
 fn notice_to_finding(notice: ConfigNotice) -> Option<StartupFinding> {
     match notice {
         ConfigNotice::Warn(text) => Some(note_finding("settings", text)),
         ConfigNotice::UnknownVariable { name, .. } => {
-            Some(note_finding(name, "is ignored by Mainstay"))
+            Some(note_finding(name, "is not a variable that Mainstay reads"))
         }
         // Do not suggest a flag's new name. Mainstay accepts the old name too, whereas etcd 3.5
         // rejects the new one, which would prevent a rollback.
@@ -175,14 +161,14 @@ fn check_ignored_flag(name: &str) -> Option<StartupFinding> {
 
 /// Searches the data directory for keys of the v2 API, which a snapshot lacks.
 fn find_v2_keys(
-    member_config: &MemberConfig,
+    invocation: &MemberInvocation,
     config: &Config,
     status: &pb::StatusResponse,
 ) -> Result<Option<V2Content>> {
     let layout =
         DataDir::with_wal_dir(&config.data_dir, config.wal_dir.clone().unwrap_or_default());
-    let snap_dir = member_config.resolve_host_path(&layout.snap)?;
-    let wal_dir = member_config.resolve_host_path(&layout.wal)?;
+    let snap_dir = resolve_readable(invocation, &layout.snap)?;
+    let wal_dir = resolve_readable(invocation, &layout.wal)?;
 
     let wal_owner = mainstay_wal::read_owner(&OsDisk, &wal_dir)?;
     ensure!(
@@ -191,8 +177,7 @@ fn find_v2_keys(
         wal_dir.display()
     );
 
-    v2store::find_v2_content(&OsDisk, &wal_dir, &snap_dir)
-        .map_err(|error| anyhow::anyhow!(error.message))
+    v2store::find_v2_content(&OsDisk, &wal_dir, &snap_dir).map_err(|error| anyhow!(error.message))
 }
 
 /// Checks the version and alarms of a cluster. `has_auth` comes from the snapshot, because calling
@@ -242,7 +227,7 @@ mod tests {
 
         let storage_version = storage_version.to_owned();
         let status = pb::StatusResponse { storage_version, ..Default::default() };
-        check_member_config(MemberConfig::read(&path).expect("valid settings"), &status)
+        check_member(MemberInvocation::from_file(&path).expect("valid settings"), &status).1
     }
 
     fn systemd_unit_with_flags(flags: &str) -> String {
@@ -286,7 +271,8 @@ mod tests {
         for text in
             [&systemd_unit_with_flags("--client-cert-auth"), "name: a\nclient-cert-auth: true"]
         {
-            let findings = check_config_text(text, "3.6.0");
+            let mut findings = check_config_text(text, "3.6.0");
+            findings.retain(|finding| finding.severity != Severity::Note);
             let [finding] = &findings[..] else { panic!("{findings:?}") };
             assert_eq!(finding.severity, Severity::Refused);
             assert!(finding.text.contains("client-cert-auth"), "{finding:?}");
@@ -301,6 +287,26 @@ mod tests {
             let findings = check_config_text(text, storage_version);
             assert!(findings.iter().any(|finding| finding.severity == Severity::Unknown), "{text}");
         }
+    }
+
+    #[test]
+    fn trial_shows_unknown_key_of_configuration_file() {
+        let findings = check_config_text("name: a\ndata_dir: /d\n", "3.6.0");
+        let is_shown = |finding: &StartupFinding| {
+            finding.text.contains("data_dir") && finding.text.contains("line 2")
+        };
+        assert!(findings.iter().any(is_shown), "{findings:?}");
+    }
+
+    #[test]
+    fn trial_names_member_whose_flags_continue_on_second_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("etcd.env");
+        std::fs::write(&path, "ETCD_OPTS=\"--name=a \\\n  --data-dir=/d\"").unwrap();
+
+        let invocation = MemberInvocation::from_file(&path).unwrap();
+        let member = check_member(invocation, &pb::StatusResponse::default()).0.unwrap();
+        assert_eq!([member.name, member.data_dir], ["a", "/d"]);
     }
 
     #[test]

@@ -14,7 +14,8 @@ fn backup_command(cluster: &ProcessCluster, member: usize, name: &str) -> Comman
     for dir in [&manifest_path.with_file_name(""), &backups_dir] {
         fs::create_dir_all(dir).expect("create the directory");
     }
-    let manifest = format!("    - --listen-client-urls={}\n", cluster.nodes[member].endpoint());
+    let flag = format!("--listen-client-urls={}", cluster.nodes[member].endpoint());
+    let manifest = format!("spec:\n  containers:\n  - command: [etcd, '{flag}']\n");
     fs::write(manifest_path, manifest).expect("write the manifest");
 
     let mut command = script_command("kubeadm-backup.sh", &root);

@@ -10,6 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_env_os::{OpenDirectory, sync_directory};
+use mainstay_invocation::SystemdUnit;
 use mainstay_local_host::files::none_if_not_found;
 use mainstay_operator_plan::supervisor::SupervisorRequest;
 use mainstay_restore::BackupSource;
@@ -24,7 +25,6 @@ use crate::cluster::protocol::{AgentResponse, CERTIFICATE_FILES, HostChange, Hos
 use crate::cluster::settings::{DATA_DIR, HOST_DIR, SETTINGS_FILE, STATE_DIR, Variables};
 use crate::cluster::spec::{CLUSTER_FILE, VERSION};
 use crate::supervisor::{StageRequest, request_file_name};
-use crate::systemd_restore::SystemdUnit;
 
 /// Executes a change. `payload` has the contents of an upload.
 pub(super) async fn execute(change: HostChange, payload: &mut impl Read) -> Result<Value> {

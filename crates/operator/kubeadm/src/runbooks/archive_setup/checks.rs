@@ -110,9 +110,10 @@ fn check_named_files_are_in_pod(
 
         // The target of a link must be in the pod too.
         let target = host_path.canonicalize().with_context(|| value.clone())?;
-        let mut mounts = member.invocation.mounts.iter().flatten();
+        let mounts = member.invocation.mounts.iter().flatten();
+        let mut host_dirs = mounts.filter_map(|(_, dir)| dir.as_ref());
         let is_target_mounted =
-            mounts.any(|(_, dir)| dir.canonicalize().is_ok_and(|dir| target.starts_with(dir)));
+            host_dirs.any(|dir| dir.canonicalize().is_ok_and(|dir| target.starts_with(dir)));
         let is_same_file = member.invocation.resolve(path).is_ok_and(|path| path == host_path);
         ensure!(
             is_same_file && is_target_mounted,
@@ -126,7 +127,7 @@ fn check_named_files_are_in_pod(
 
 /// Fails if the member's restart would cost a quorum that the cluster could keep.
 pub(super) fn check_member_can_restart(host: &RunbookHost, yaml: &str) -> Result<()> {
-    let endpoint = manifest::client_url(yaml).context("etcd.yaml has no client URL")?;
+    let endpoint = &manifest::client_url(yaml).context("etcd.yaml has no client URL")?;
     let [ca_file, cert, key] = EtcdctlTarget::tls_files_from_manifest(host, yaml);
     let etcd = EtcdClientPool::new(ClientOptions {
         ca_file,

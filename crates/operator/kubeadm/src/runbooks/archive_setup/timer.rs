@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use mainstay_invocation::quote_for_systemd;
 use mainstay_local_host::files::none_if_not_found;
 use mainstay_local_host::process::{run_command, tool_command};
-use mainstay_local_host::terminal::quote;
 
 use crate::runbooks::host::{MANIFESTS_DIR, RunbookHost};
 use crate::runbooks::restore::replace_file;
@@ -33,9 +33,10 @@ WantedBy=timers.target
 
 /// Writes the units, and starts the timer. Returns false if systemd is not running.
 pub(super) fn install(host: &RunbookHost) -> Result<bool> {
-    let mut command = format!("{} kubeadm-archive --verify", quote(std::env::current_exe()?));
+    let program = quote_for_systemd(&std::env::current_exe()?.to_string_lossy());
+    let mut command = format!("{program} kubeadm-archive --verify");
     if host.root != Path::new("/") {
-        command += &format!(" --root {}", quote(&host.root));
+        command += &format!(" --root {}", quote_for_systemd(&host.root.to_string_lossy()));
     }
     let service = format!(
         "\
