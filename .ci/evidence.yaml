@@ -342,7 +342,9 @@ sections:
         repeat_if_changed: &operator
           - crates/check/kubeadm-testbed/src
           - crates/check/kubeadm-testbed/tests
+          - crates/operator/etcd-admin
           - crates/operator/kubeadm
+          - crates/operator/local-host
           - crates/operator/operator
           - crates/operator/operator-plan
           - crates/operator/restore
