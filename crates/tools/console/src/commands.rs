@@ -9,6 +9,7 @@ const SNAPSHOT_COMMANDS: [&str; 5] = ["doctor", "du", "history", "show", "top"];
 const PROGRAM: &str = "etcdctl ";
 
 /// The cluster or snapshot that the console shows, and how `etcdctl` reaches it.
+#[derive(Clone)]
 pub struct SourceDescription {
     /// The cluster's endpoints or the snapshot's path.
     pub name: String,
@@ -19,6 +20,7 @@ pub struct SourceDescription {
 }
 
 /// A flag of `etcdctl` with its value.
+#[derive(Clone)]
 pub struct SourceFlag {
     /// The name, without leading dashes.
     pub name: &'static str,
@@ -47,6 +49,15 @@ impl SourceFlag {
 }
 
 impl SourceDescription {
+    /// Replaces the endpoints, if there is a `substitute` for them.
+    pub(crate) fn with_endpoint(mut self, substitute: Option<String>) -> SourceDescription {
+        let endpoints_flag = self.flags.iter_mut().find(|flag| flag.name == "endpoints");
+        if let Some((flag, endpoint)) = endpoints_flag.zip(substitute) {
+            flag.value = endpoint.into();
+        }
+        self
+    }
+
     /// Returns the command that runs `etcdctl` with the quoted `arguments` on this source.
     pub(crate) fn command(&self, arguments: &str) -> String {
         if self.is_snapshot {

@@ -6,7 +6,7 @@ const REFRESH_MILLIS = 5000;
 const TICK_MILLIS = 250;
 // How long an answer may take. After a slow one, the page waits longer for the next.
 const PATIENCE_MILLIS_MIN = 2500;
-const PATIENCE_MILLIS_MAX = 10000;
+const PATIENCE_MILLIS_MAX = 15000;
 // The age from which a page that is not refreshed says so.
 const FIXED_PAGE_MILLIS = 60000;
 

@@ -218,7 +218,8 @@ fn render_footer(console: &ConsoleState, query: &PageQuery, page: &Page) -> Html
             @if has_nul {
                 "A command line cannot hold a key with a NUL byte."
             } @else {
-                "In a terminal: " (render_command(&console.description.command(&page.arguments)))
+                @let command = console.reachable_source().command(&page.arguments);
+                "In a terminal: " (render_command(&command))
             }
         }
     }

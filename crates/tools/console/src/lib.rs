@@ -84,6 +84,13 @@ struct ConsoleState {
     access: AccessControl,
 }
 
+impl ConsoleState {
+    /// Describes the source with an endpoint that responds, so that commands work during a fault.
+    fn reachable_source(&self) -> SourceDescription {
+        self.description.clone().with_endpoint(self.source.substitute_endpoint())
+    }
+}
+
 /// Binds `port` on the IPv4 loopback address. Port 0 selects a free port.
 ///
 /// # Errors

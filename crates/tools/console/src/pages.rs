@@ -106,7 +106,7 @@ fn list_warnings(cluster: &InspectedCluster) -> Vec<String> {
         )];
     }
 
-    let silent_members = cluster.members.iter().filter(|member| member.status.is_none());
+    let silent_members = cluster.members.iter().filter(|member| !member.is_up());
     let silences = Vec::from_iter(silent_members.map(|member| match member.last_response_ms {
         Some(time_ms) => format!("{} since {}", member.name, format_local_time(time_ms)),
         None => member.name.clone(),
@@ -252,7 +252,7 @@ fn render_finding(console: &ConsoleState, query: &PageQuery, finding: &Finding) 
                 h2 { (sanitize_line(&finding.problem)) }
                 p { (sanitize_line(&finding.cause)) }
                 p {
-                    @for part in console.description.split_advice(&finding.next_step) {
+                    @for part in console.reachable_source().split_advice(&finding.next_step) {
                         @match part {
                             AdvicePart::Text(text) => { (sanitize_line(text)) }
                             AdvicePart::Command(command) => { (render_command(&command)) }

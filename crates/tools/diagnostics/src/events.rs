@@ -208,14 +208,15 @@ pub fn report(cluster: &InspectedCluster) -> DiagnosticReport {
     let span_text = cluster.span.describe_event_span();
     let elections: Vec<_> =
         events.iter().filter(|event| event.kind == EventKind::Election).collect();
+    // A member that is killed loses its latest events.
     let summary = match elections.last() {
         Some(last_election) => format!(
             "{} {span_text}. {} won the last one {}.",
-            pluralize(elections.len() as u64, "election", "elections"),
+            pluralize(elections.len() as u64, "recorded election", "recorded elections"),
             last_election.member,
             last_election.detail
         ),
-        None => format!("The leader has not changed {span_text}."),
+        None => format!("No election was recorded {span_text}."),
     };
 
     let build_row = |event: &ReportedEvent| {

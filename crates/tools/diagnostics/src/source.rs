@@ -182,6 +182,12 @@ impl ReportSource {
         Ok(cluster.select_member().await?)
     }
 
+    /// Returns the endpoint that [`Self::select_member`] has chosen instead of the usual ones.
+    pub fn substitute_endpoint(&self) -> Option<String> {
+        let SourceKind::Cluster(cluster) = &self.kind else { return None };
+        cluster.substitute.lock().as_ref().map(|connection| connection.endpoint.clone())
+    }
+
     /// Returns the prefixes and single keys that the user may read, as far as they are known.
     pub async fn list_readable_keys(&self) -> Vec<ReportCell> {
         let SourceKind::Cluster(cluster) = &self.kind else { return Vec::new() };

@@ -71,7 +71,10 @@ pub struct InspectedMember {
     pub url: String,
     /// Whether the member is a non-voting learner.
     pub is_learner: bool,
-    /// The member's `Status` response, or `None` if it is down.
+    /// Whether the member is up, but reports nothing because it is a learner and cannot log in the
+    /// user.
+    pub rejects_login: bool,
+    /// The member's `Status` response, or `None` if it is down or rejects the login.
     pub status: Option<api::StatusResponse>,
     /// When the member last responded to this program, in milliseconds since the Unix epoch.
     pub last_response_ms: Option<i64>,
@@ -91,6 +94,11 @@ pub struct InspectedMember {
 }
 
 impl InspectedMember {
+    /// Returns whether the member has responded.
+    pub fn is_up(&self) -> bool {
+        self.status.is_some() || self.rejects_login
+    }
+
     /// Returns whether the member reports itself as the leader.
     pub fn is_leader(&self) -> bool {
         self.status.as_ref().is_some_and(|status| status.leader == self.id)
@@ -99,6 +107,7 @@ impl InspectedMember {
     /// Returns `leader`, `follower`, `learner`, `no leader` or `down`.
     pub fn role(&self) -> &'static str {
         match &self.status {
+            None if self.rejects_login => "learner",
             None => "down",
             Some(_) if self.is_leader() => "leader",
             Some(status) if status.leader == 0 => "no leader",
@@ -364,7 +373,7 @@ impl InspectedCluster {
     pub fn summary(&self) -> String {
         let revision = format_count(self.db().map_or(0, |db| db.revision.unsigned_abs()));
         let member_count = self.members.len();
-        let responding_count = self.members.iter().filter(|member| member.status.is_some()).count();
+        let responding_count = self.members.iter().filter(|member| member.is_up()).count();
         let members_text = if responding_count == member_count {
             pluralize(member_count as u64, "member is", "members are")
         } else {

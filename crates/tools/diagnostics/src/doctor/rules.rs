@@ -363,7 +363,7 @@ fn check_undecodable_values(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_member_down(facts: &ClusterFacts, member: &InspectedMember) -> Option<Finding> {
-    if member.status.is_some() {
+    if member.is_up() {
         return None;
     }
 

@@ -48,14 +48,19 @@ fn can_serve(connection: &MemberConnection) -> bool {
 impl ClusterConnections {
     /// Points [`ClusterConnections::client`] at a member that responds, preferably with a leader.
     pub(super) async fn select_member(&self) -> Result<(), Outage> {
+        let result = self.choose_connection().await;
+        *self.substitute.lock() = result.as_ref().ok().cloned().flatten();
+        result.map(drop)
+    }
+
+    /// Returns `None` for the usual connection.
+    async fn choose_connection(&self) -> Result<Option<MemberConnection>, Outage> {
         let usual_attempt = self.fetch_status("", self.shared_client.clone());
-        let substitute = match tokio::time::timeout(SUBSTITUTE_DELAY, usual_attempt).await {
-            Ok(Ok(connection)) if can_serve(&connection) => None,
-            Ok(Err(status)) if is_access_denied(&status) => None,
-            _ => self.find_substitute().await?,
-        };
-        *self.substitute_client.lock() = substitute.map(|connection| connection.client);
-        Ok(())
+        match tokio::time::timeout(SUBSTITUTE_DELAY, usual_attempt).await {
+            Ok(Ok(connection)) if can_serve(&connection) => Ok(None),
+            Ok(Err(status)) if is_access_denied(&status) => Ok(None),
+            _ => self.find_substitute().await,
+        }
     }
 
     /// Returns `None` if a member rejects the user, because later calls will report that.

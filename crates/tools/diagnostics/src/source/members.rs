@@ -35,12 +35,17 @@ pub(super) fn is_access_denied(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument)
 }
 
+/// Returns whether a learner responded to a call that only voters serve, such as a login.
+pub(super) fn is_rejected_by_learner(status: &Status) -> bool {
+    status.message().contains("not supported for learner")
+}
+
 /// Connections to the members of a cluster, which are reused from one report to the next.
 pub(super) struct ClusterConnections {
     /// A client for calls that any of `endpoints` may serve.
     pub(super) shared_client: Client,
-    /// The client that replaces `shared_client` while that does not respond.
-    pub(super) substitute_client: Mutex<Option<Client>>,
+    /// The connection that replaces `shared_client` while that does not respond.
+    pub(super) substitute: Mutex<Option<MemberConnection>>,
     /// The members of the last member list, by ID.
     pub(super) known_members: Mutex<BTreeMap<u64, KnownMember>>,
     /// When any member last responded, in Unix milliseconds.
@@ -94,7 +99,7 @@ impl ClusterConnections {
     ) -> ClusterConnections {
         ClusterConnections {
             shared_client: client,
-            substitute_client: Mutex::default(),
+            substitute: Mutex::default(),
             known_members: Mutex::default(),
             last_response_ms: unix_now_ms().into(),
             timeout,
@@ -107,7 +112,8 @@ impl ClusterConnections {
 
     /// Returns the client for calls that any member may serve.
     pub(super) fn client(&self) -> Client {
-        self.substitute_client.lock().clone().unwrap_or_else(|| self.shared_client.clone())
+        let substitute = self.substitute.lock();
+        substitute.as_ref().map_or(&self.shared_client, |connection| &connection.client).clone()
     }
 
     pub(super) async fn connect(&self, endpoint: &str) -> Result<MemberConnection, Status> {
@@ -250,6 +256,13 @@ impl ClusterConnections {
             };
             match connection {
                 Ok(connection) => self.fetch_activity(member, connection, span, true).await,
+                Err(status) if member.is_learner && is_rejected_by_learner(&status) => {
+                    InspectedMember {
+                        rejects_login: true,
+                        missing_data_reason: Some("a learner accepts no login".to_owned()),
+                        ..member
+                    }
+                }
                 Err(status) => InspectedMember {
                     missing_data_reason: Some(status.message().to_owned()),
                     ..member

@@ -6,7 +6,10 @@ use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::INSIGHT_ROWS_MAX;
 use tonic::{Code, Status};
 
-use super::members::{ClusterConnections, MemberConnection, call_with_timeout, is_access_denied};
+use super::members::{
+    ClusterConnections, MemberConnection, call_with_timeout, is_access_denied,
+    is_rejected_by_learner,
+};
 use crate::ScrapedMetrics;
 use crate::report::{format_local_time, pluralize};
 
@@ -121,8 +124,8 @@ impl ClusterConnections {
     ) -> Option<String> {
         let client = match response {
             Ok((connection, _)) => &connection.client,
-            // A member has no name until its first startup.
-            Err(_) if name.is_empty() => return None,
+            // A learner receives no writes, nor does a member before it starts and gets a name.
+            Err(status) if name.is_empty() || is_rejected_by_learner(status) => return None,
             Err(status) if status.code() == Code::Unimplemented => {
                 return Some(format!("{name} runs upstream etcd"));
             }

@@ -32,6 +32,21 @@ fn doctor_reports_nothing_until_member_goes_down() {
     assert_eq!(fixture.run("doctor --snapshot=/no/such/file").status.code(), Some(3));
 }
 
+#[test]
+fn learner_that_rejects_login_is_not_reported_as_down() {
+    let mut fixture = InsightFixture::start_mainstay();
+    let learner = fixture.cluster.new_node(EtcdKind::Mainstay);
+    fixture.cluster.add_member(0, learner, true).expect("the learner is added");
+    let flags = [fixture.cluster.initial_cluster(), "--initial-cluster-state=existing".to_owned()];
+    fixture.cluster.spawn(learner, &flags);
+
+    until("the learner is seen to be up", || {
+        fixture.etcdctl_stdout("doctor").contains("a learner accepts no login")
+    });
+    assert!(!fixture.etcdctl_stdout("doctor").contains("member remove"));
+    assert_contains(&fixture.etcdctl_stdout("top"), "2 members are up");
+}
+
 /// Incident 1: what is filling the database?
 fn check_largest_prefix_report(kind: EtcdKind) {
     let fixture = InsightFixture::start_single(kind);

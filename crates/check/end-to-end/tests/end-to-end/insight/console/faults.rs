@@ -51,6 +51,7 @@ fn check_paused_member(browser: &Browser, cluster: &mut ProcessCluster) {
     let command = browser.text(".finding code");
     let id = cluster.nodes[0].id;
     assert_contains(&command, &format!("root.key member remove {id:x}"));
+    assert!(!command.contains(&cluster.nodes[0].endpoint()), "{command}");
     browser.assert_no_script_failed("paused-member");
 }
 
@@ -75,6 +76,13 @@ fn check_missing_quorum(browser: &Browser) {
     browser.wait_for_text("td", "a missing quorum (no response from m1, m3)");
     assert_contains(&browser.text("main .alert"), "No response from m1 since");
     browser.assert_no_script_failed("missing-quorum");
+
+    // The details of a lost peer are long, and must not need sideways scrolling.
+    browser.go_to("events");
+    assert!(!browser.texts(".long").is_empty());
+    let table = "document.querySelector('.scroll')";
+    assert_eq!(browser.evaluate(&format!("{table}.scrollWidth - {table}.clientWidth")), 0);
+    browser.assert_no_script_failed("events-without-quorum");
 }
 
 fn check_outage(browser: &Browser, cluster: &mut ProcessCluster) {
@@ -109,11 +117,6 @@ fn check_past_time(browser: &Browser, time: &Value) {
     let output = browser.run_footer_command("");
     assert_contains(&output, "in the 60 s before");
     assert_contains(&output, &first_event);
-
-    browser.go_to("events");
-    let table = "document.querySelector('.scroll')";
-    assert_eq!(browser.evaluate(&format!("{table}.scrollWidth - {table}.clientWidth")), 0);
-    browser.assert_no_script_failed("events-after-faults");
 }
 
 fn check_failed_console(browser: &Browser, console: InteractiveProcess) {
