@@ -4,6 +4,7 @@
 //! others can be asked only while they run, but must have stopped before the restore. So what a dry
 //! run or a refused restore learns is noted among the member's files, and is set aside with them.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -40,14 +41,20 @@ struct NewerCopy {
 }
 
 impl ComparisonNote {
-    /// Reads the note in `dir`, if it still says something about a copy that has `revision` at `time`.
+    /// Reads the note in `dir`, if it still says something about a member that has applied `revision`
+    /// at `time`.
     fn load(dir: &MemberDir, revision: i64, time: Option<Timestamp>) -> Option<ComparisonNote> {
         let json = fs::read(dir.layout().member.join(NOTE_FILE)).ok()?;
         let note: ComparisonNote = serde_json::from_slice(&json).ok()?;
         let noted_at = Timestamp::from_second(note.unix_secs).ok()?;
         let is_recent = time.is_some_and(|time| time.duration_since(noted_at) <= NOTE_LIFETIME);
-        let is_behind = note.newer.as_ref().is_some_and(|newer| newer.facts.revision > revision);
-        (is_recent || is_behind).then_some(note)
+        let is_valid = match note.newer.as_ref().map(|newer| newer.facts.revision.cmp(&revision)) {
+            Some(Ordering::Greater) => true,
+            // The member has been connected again since.
+            Some(Ordering::Less) => false,
+            Some(Ordering::Equal) | None => is_recent,
+        };
+        is_valid.then_some(note)
     }
 
     fn save(dir: &MemberDir, newer: Option<NewerCopy>) {
@@ -220,7 +227,10 @@ pub(crate) fn doubt_copy(copy: &MemberDir, facts: &DataFacts) -> Option<String> 
     let own_state = format!("the old data on this host ends at revision {}", facts.revision);
     let how = "There, restore the stopped member's data directory, or if it has been set aside, its \
                name from `mainstay-operator old-data list`";
-    match ComparisonNote::load(copy, facts.revision, set_aside_at) {
+    // The `facts` may count writes that a leader has logged after it was cut off.
+    let applied_revision =
+        DataFacts::read_outline(copy).map_or(facts.revision, |applied| applied.revision);
+    match ComparisonNote::load(copy, applied_revision, set_aside_at) {
         Some(ComparisonNote { newer: Some(NewerCopy { name, facts }), .. }) => Some(format!(
             "{own_state}, and its member was cut off. {name} had reached revision {}, so go back on \
              {name}. {how}",
@@ -250,4 +260,31 @@ pub(crate) fn check_copy(copy: &MemberDir, facts: &DataFacts, accepted: &[Risk])
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_testing::TestDirectory;
+
+    use super::*;
+
+    #[test]
+    fn member_that_has_caught_up_is_not_compared_with_older_answer() {
+        let directory = TestDirectory::new("newest-copy");
+        let dir = MemberDir::new(directory.path());
+        fs::create_dir(dir.layout().member).unwrap();
+        let others = [MemberFacts { name: "b".to_owned(), ..MemberFacts::default() }];
+        let describe =
+            |revision| DataFacts { revision, members: others.to_vec(), ..DataFacts::default() };
+        ComparisonNote::save(&dir, Some(NewerCopy { name: "b".to_owned(), facts: describe(200) }));
+
+        for (revision, is_behind) in [(100, true), (200, true), (300, false)] {
+            let facts = describe(revision);
+            let own =
+                OwnCopy { dir: Some(&dir), facts: Some(&facts), urls: &[], has_quorum: false };
+            let newest = own.compare(&others, |_| ClientOptions::default());
+            assert_eq!(newest.facts, is_behind.then(|| describe(200)), "{revision}");
+            assert_eq!(newest.warning.unwrap().contains("unknown whether b"), !is_behind);
+        }
+    }
 }
