@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use mainstay_local_host::files::{delete_durably, list_dir, none_if_not_found};
-use mainstay_types::shell_quote;
+use mainstay_types::{ClusterId, shell_quote};
 use serde::Deserialize;
 
 use crate::MemberDir;
@@ -23,6 +23,8 @@ const RECORD_FILE: &str = "last-restore.json";
 pub struct EarlierRecord {
     started_at: String,
     old_cluster_id: Option<u64>,
+    /// This is empty during a return to `old_cluster_id`, which `--undo` has started.
+    backup_id: String,
     is_finished: bool,
     #[serde(skip)]
     dir: PathBuf,
@@ -72,14 +74,48 @@ impl EarlierRecord {
 
     /// Says how to get the old cluster back, given the commands that list and restore old data.
     pub fn describe_steps(&self, list_command: &str, restore_command: &str) -> String {
+        let record_path = shell_quote(self.dir.join(RECORD_FILE));
+        // An undo sets the unwanted data aside, so the time says nothing about the wanted data.
+        if let Some(id) = self.old_cluster_id.filter(|_| self.backup_id.is_empty()) {
+            return format!(
+                "an earlier version of Mainstay has left its return to cluster {} unfinished.\n\
+                 List the old data with: {list_command}\n\
+                 Restore that of this cluster, as --dry-run shows it, with: {restore_command}\n\
+                 If there is none, it is back in place. Start its members, and run: rm {record_path}",
+                ClusterId(id)
+            );
+        }
         format!(
             "an earlier version of Mainstay has left a restore unfinished, which this one cannot \
              abort. To finish it, run it again.\n\
              To go back, look for data that was set aside from {} on, with: {list_command}\n\
              If there is any, restore the first such data with: {restore_command}\n\
-             Otherwise the old data is still in place. Start its members, and run: rm {}",
-            self.started_at.escape_debug(),
-            shell_quote(self.dir.join(RECORD_FILE))
+             Otherwise the old data is still in place. Start its members, and run: rm {record_path}",
+            self.started_at.escape_debug()
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_testing::TestDirectory;
+
+    use super::*;
+
+    #[test]
+    fn unfinished_undo_names_its_cluster_instead_of_time() {
+        let directory = TestDirectory::new("earlier-undo");
+        for (backup_id, is_undo) in [("", true), ("revision 2, keys: 1", false)] {
+            let json = serde_json::json!({
+                "started_at": "20260104T035530.123Z", "old_cluster_id": 0xabc, "new_cluster_id": null,
+                "new_revision": 0, "backup_id": backup_id, "is_finished": false,
+            });
+            fs::write(directory.path().join(RECORD_FILE), json.to_string()).unwrap();
+
+            let record = EarlierRecord::load_unfinished(directory.path()).unwrap().unwrap();
+            let steps = record.describe_steps("list", "restore NAME");
+            assert_eq!(steps.contains("return to cluster abc"), is_undo, "{steps}");
+            assert_eq!(steps.contains("20260104T035530.123Z"), !is_undo, "{steps}");
+        }
     }
 }
