@@ -50,7 +50,7 @@ pub(super) struct ConnectedHost {
     /// The host's state at the last survey.
     pub(super) report: HostReport,
     /// Whether an unfinished restore had moved data here when it was last observed.
-    has_moved_data: bool,
+    pub(super) has_moved_data: bool,
 }
 
 impl Fleet<'_> {

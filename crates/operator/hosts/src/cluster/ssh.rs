@@ -235,3 +235,28 @@ fn render_startup_script(bin_dir: &str, binary_len: u64) -> String {
     ];
     format!("sh -c '{as_root}' sh '{}'", start_agent.join("; "))
 }
+
+#[cfg(test)]
+impl AgentSession {
+    /// Returns a session in which a thread takes the place of the agent.
+    pub(super) fn simulate(
+        respond: impl Fn(AgentRequest) -> AgentResponse<serde_json::Value> + Send + 'static,
+    ) -> Result<AgentSession> {
+        let (socket, agent_socket) = UnixStream::pair()?;
+        std::thread::spawn(move || {
+            for line in BufReader::new(&agent_socket).lines() {
+                let response = respond(serde_json::from_str(&line?)?);
+                writeln!(&agent_socket, "{}", serde_json::to_string(&response)?)?;
+            }
+            anyhow::Ok(())
+        });
+        Ok(AgentSession {
+            destination: "simulated".to_owned(),
+            process: Command::new("true").spawn()?,
+            input: Arc::new(Mutex::new(socket.try_clone()?)),
+            output: BufReader::new(socket),
+            stderr: tempfile::tempfile()?,
+            timeout: LOGIN_TIMEOUT,
+        })
+    }
+}

@@ -381,13 +381,13 @@ impl<'a> StepExecutor<'a> {
     fn remove_member(&mut self, step: &ClusterStep, id: u64) -> Result<()> {
         let start = Instant::now();
         let timeout = self.fleet.timeout;
-        let mut last_result = Ok(());
+        let mut last_result: Option<Result<()>> = None;
         loop {
             let survey = self.wait_until_safe(step, start, |_| {})?;
             if survey.members().iter().all(|member| member.id != id) {
                 return Ok(());
             }
-            if start.elapsed() > timeout {
+            if let Some(last_result) = last_result.filter(|_| start.elapsed() > timeout) {
                 let problem = format!("the member is still listed after {timeout:?} (--timeout)");
                 last_result.context(problem.clone())?;
                 bail!("{problem}. Check whether something makes it the leader again");
@@ -397,13 +397,14 @@ impl<'a> StepExecutor<'a> {
             let mut names = survey.hosts.iter().map(|host| host.name.as_str());
             let other = names.find(|name| *name != step.host && survey.is_serving(name));
             let other = other.context("no other member is serving")?;
-            last_result = match find_member(&step.host).zip(find_member(other)) {
+            let result = match find_member(&step.host).zip(find_member(other)) {
                 Some((member, successor)) if member.id == id && member.is_leader => {
                     let address = step.host.parse()?;
                     self.change(&step.host, HostChange::MoveLeader { address, id: successor.id })
                 }
                 _ => self.change(other, HostChange::RemoveMember { address: other.parse()?, id }),
             };
+            last_result = Some(result);
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -451,3 +452,6 @@ impl<'a> StepExecutor<'a> {
 fn is_dismissal(action: HostAction) -> bool {
     matches!(action, HostAction::SetAside | HostAction::Uninstall)
 }
+
+#[cfg(test)]
+mod tests;
