@@ -89,6 +89,15 @@ pub enum PemFileError {
     Read(#[from] io::Error),
     #[error("the file has no complete PEM block with a certificate")]
     NoCertificate,
+    #[error("the PEM block that begins in line {0} is incomplete or damaged")]
+    DamagedBlock(usize),
+    #[error("the PEM block in line {0} is indented, but must begin at the start of a line")]
+    IndentedBlock(usize),
+    #[error(
+        "the encoding hides the PEM block in line {0}; to trust it, save the file as UTF-8 without \
+         a byte order mark (BOM)"
+    )]
+    HiddenBlock(usize),
     #[error(transparent)]
     Leaf(#[from] CertificateParseError),
     #[error("certificate {0} in it: {1}")]

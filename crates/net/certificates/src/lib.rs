@@ -50,7 +50,7 @@ pub use extensions::CertificatePurpose;
 pub use handshake_error::{
     describe_handshake_error, is_certificate_rejection, reject_certificate, with_handshake_reason,
 };
-pub use pem::{first_key_block, read_certificates, read_private_key};
+pub use pem::{first_key_block, read_certificates, read_private_key, read_trusted_certificates};
 pub use revocation::RevokedSerials;
 pub use time::ValidityPeriod;
 pub use verifiers::{AcceptAnyServer, ClientVerifier, ServerVerifier};

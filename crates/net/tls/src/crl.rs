@@ -244,13 +244,14 @@ impl CrlFile {
     fn read(path: &Path) -> Result<CrlFile, CrlError> {
         let bytes = mainstay_env_os::read_file(path)?;
         let mut crl_file = CrlFile { serials: BTreeSet::new(), validity: None };
-        if !bytes.trim_ascii_start().starts_with(b"-----BEGIN") {
+        let text = mainstay_user_files::text::decode_lossy(&bytes);
+        if !text.trim_start().starts_with("-----BEGIN") {
             crl_file.add_list(&bytes)?;
             return Ok(crl_file);
         }
 
         let mut has_list = false;
-        for list in CertificateRevocationListDer::pem_slice_iter(&bytes) {
+        for list in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
             crl_file.add_list(&list?)?;
             has_list = true;
         }
@@ -278,9 +279,24 @@ fn strip_leading_zeros(mut serial: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_testing::ca::TestCa;
     use mainstay_testing::{TestDirectory, until};
+    use mainstay_types::base64;
 
     use super::*;
+
+    #[test]
+    fn byte_order_mark_hides_no_revocation_list() {
+        let directory = TestDirectory::new("crl-marks");
+        let path = directory.path().join("crl");
+        let saved_list = |serial: u8| {
+            let body = base64::encode(&TestCa::new().issue_crl(&[&[serial]]));
+            format!("\u{feff}-----BEGIN X509 CRL-----\r\n{body}\r\n-----END X509 CRL-----\r\n")
+        };
+        std::fs::write(&path, saved_list(1) + &saved_list(2)).unwrap();
+
+        assert_eq!(CrlFile::read(&path).unwrap().serials, [vec![1], vec![2]].into());
+    }
 
     #[test]
     fn blocked_crl_reload_does_not_block_connection_registration() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mainstay_certificates::{
     AcceptAnyServer, CaPool, ClientVerifier, ServerVerifier, certified_key, read_certificates,
-    read_private_key,
+    read_private_key, read_trusted_certificates,
 };
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
@@ -158,7 +158,8 @@ fn load_trusted_cas(
 ) -> Result<Option<(CaPool, Vec<CertificateDer<'static>>)>, TlsError> {
     let Some(path) = &settings.trusted_ca_file else { return Ok(None) };
     let flag = format!("{}trusted-ca-file", settings.flag_prefix);
-    let ca_certs = load_certificates(path, &flag)?;
+    let ca_certs =
+        read_trusted_certificates(path).map_err(|error| file_error(path, &flag, error))?;
     let ca_pool = CaPool::new(path, &ca_certs).map_err(|error| file_error(path, &flag, error))?;
     Ok(Some((ca_pool, ca_certs)))
 }

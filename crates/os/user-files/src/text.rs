@@ -25,21 +25,33 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
     Ok(decode(&std::fs::read(path)?)?)
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark. The result does not start with such a mark,
-/// and all of its line endings are `\n`.
+/// Decodes UTF-8, or UTF-16 with a byte order mark. All line endings become `\n`. The mark is
+/// removed from the start of any line, because files are also concatenated.
 ///
 /// # Errors
 ///
 /// Fails on any other encoding, and on a NUL, which is a sign of UTF-16 without a mark.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
-    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let text = normalize_lines(&text);
 
     let is_invalid = |c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER);
     match text.lines().position(|line| line.contains(is_invalid)) {
         Some(index) => Err(NotText { line: index + 1 }),
         None => Ok(text),
     }
+}
+
+/// Like [`decode`], but replaces invalid bytes. This suits a format whose values are ASCII, and
+/// which should not fail because of a comment.
+pub fn decode_lossy(bytes: &[u8]) -> String {
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
+    normalize_lines(&text)
+}
+
+fn normalize_lines(text: &str) -> String {
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    text.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}')).collect()
 }
 
 #[cfg(test)]
@@ -64,6 +76,11 @@ mod tests {
                 prop_assert_eq!(&decode(&bytes)?, &text);
             }
         }
+    }
+
+    #[test]
+    fn concatenated_files_lose_each_byte_order_mark() {
+        assert_eq!(decode("\u{feff}a\r\n\u{feff}b".as_bytes()).unwrap(), "a\nb");
     }
 
     #[test]

@@ -45,8 +45,18 @@ impl fmt::Display for YamlError {
 pub struct Document<T> {
     /// What the document says.
     pub value: T,
-    /// The text that had no effect: the first repeated key, and any further documents.
+    /// The text that had no effect: the first repeated key, and a second document.
     pub unread: Vec<YamlError>,
+    /// The text that the locations in `value` refer to.
+    text: String,
+}
+
+impl<T> Document<T> {
+    /// Returns an unquoted scalar of this document as it is written, such as `1.10` or `0x1F`.
+    pub fn spelling<S>(&self, scalar: &Spanned<S>) -> String {
+        let span = scalar.defined.span();
+        self.text.chars().skip(span.offset() as usize).take(span.len() as usize).collect()
+    }
 }
 
 /// Reads a file of which every part must have an effect. Empty documents may follow the first.
@@ -57,7 +67,7 @@ pub struct Document<T> {
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
     match find_unread_text(text)?.into_iter().next() {
         Some(unread) => Err(unread),
-        None => read_first_document(text, &options()),
+        None => Ok(read_first_document(text, &options())?.value),
     }
 }
 
@@ -69,7 +79,7 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
 /// Fails if the text is not YAML, or does not fit `T`.
 pub fn parse_leniently<T: DeserializeOwned>(text: &str) -> Result<Document<T>, YamlError> {
     let unread = find_unread_text(text)?;
-    Ok(Document { value: read_first_document(text, &options())?, unread })
+    Ok(Document { unread, ..read_first_document(text, &options())? })
 }
 
 /// Like [`parse_leniently`], but passes every entry to `T` in order, including the merge key `<<`.
@@ -83,7 +93,7 @@ pub fn parse_unmerged<T: DeserializeOwned>(text: &str) -> Result<Document<T>, Ya
     options.duplicate_keys = DuplicateKeyPolicy::PassThrough;
 
     let unread = find_unread_text(text)?;
-    Ok(Document { value: read_first_document(text, &options)?, unread })
+    Ok(Document { unread, ..read_first_document(text, &options)? })
 }
 
 /// Reads `null` as an empty list or map, which is how many programs write one. For
@@ -114,43 +124,67 @@ fn options() -> Options {
     }
 }
 
-fn read_first_document<T: DeserializeOwned>(text: &str, options: &Options) -> Result<T, YamlError> {
-    let first_document = read_repaired(text, |text| {
-        serde_saphyr::iter_from_str_with_options::<Option<T>>(text, options.clone())
-            .next()
-            .transpose()
-    });
-    match first_document.map_err(describe)?.flatten() {
-        Some(value) => Ok(value),
+fn read_first_document<T: DeserializeOwned>(
+    text: &str,
+    options: &Options,
+) -> Result<Document<T>, YamlError> {
+    let (first_document, text) = read_repaired(text, |text| {
+        let mut documents = serde_saphyr::iter_from_str_with_options(text, options.clone());
+        documents.next().unwrap_or(Ok(None))
+    })?;
+
+    let value = match first_document {
+        Some(value) => value,
         None => T::deserialize(UnitDeserializer::<Error>::new())
-            .map_err(|_| YamlError { line: None, cause: "the file is empty".to_owned() }),
-    }
+            .map_err(|_| YamlError { line: None, cause: "the file is empty".to_owned() })?,
+    };
+    Ok(Document { value, unread: Vec::new(), text })
 }
 
-/// Checks the syntax of the whole text, and returns what [`read_first_document`] passes over.
+/// Checks the syntax, and returns what [`read_first_document`] passes over.
 fn find_unread_text(text: &str) -> Result<Vec<YamlError>, YamlError> {
-    let documents: Vec<Option<Spanned<IgnoredAny>>> =
-        read_repaired(text, |text| serde_saphyr::from_multiple_with_options(text, options()))
-            .map_err(describe)?;
+    let (further_document, _) = read_repaired(text, find_further_document)?;
+    let further_document = further_document.map(|location| YamlError {
+        line: Some(location.line()),
+        cause: "this is not read, because `---` has ended the first document".to_owned(),
+    });
 
     let mut unique_keys = options();
     unique_keys.duplicate_keys = DuplicateKeyPolicy::Error;
     let repeated_key = read_first_document::<IgnoredAny>(text, &unique_keys).err();
 
-    let further_documents = documents.iter().skip(1).flatten().map(|document| {
-        YamlError::at(document, "this is not read, because `---` has ended the first document")
-    });
-    Ok(repeated_key.into_iter().chain(further_documents).collect())
+    Ok(repeated_key.into_iter().chain(further_document).collect())
+}
+
+/// Returns a place in the next document that has any text, which need not be valid.
+fn find_further_document(text: &str) -> Result<Option<Location>, Error> {
+    let mut documents = serde_saphyr::iter_from_str_with_options(text, options());
+    let first_document: Option<Spanned<IgnoredAny>> = documents.next().unwrap_or(Ok(None))?;
+    let first_line = first_document.map_or(0, |document| document.referenced.line());
+
+    // Without a separator, the first document has ended by mistake, such as a wrong indent.
+    let follows_separator = |location: &Location| {
+        let mut lines = text.lines().take(location.line() as usize).skip(first_line as usize);
+        lines.any(|line| line.starts_with("---") || line.starts_with("..."))
+    };
+    match documents.find_map(Result::transpose) {
+        None => Ok(None),
+        Some(Ok(document)) => Ok(Some(document.referenced)),
+        Some(Err(error)) => error.location().filter(follows_separator).map(Some).ok_or(error),
+    }
 }
 
 /// Calls `read`, and rewrites the two forms that Go's parser accepts and for which our library has
-/// no option. No line number changes.
-fn read_repaired<T>(text: &str, read: impl Fn(&str) -> Result<T, Error>) -> Result<T, Error> {
+/// no option. Also returns the rewritten text, in which no line has moved.
+fn read_repaired<T>(
+    text: &str,
+    read: impl Fn(&str) -> Result<T, Error>,
+) -> Result<(T, String), YamlError> {
     let mut text = text.trim_start_matches('\u{feff}').to_owned();
     loop {
         match read(&text) {
-            Ok(value) => return Ok(value),
-            Err(error) => text = repair(&text, &error).ok_or(error)?,
+            Ok(value) => return Ok((value, text)),
+            Err(error) => text = repair(&text, &error).ok_or_else(|| describe(&error))?,
         }
     }
 }
@@ -184,7 +218,7 @@ fn overflowing_number_len(text: &str, error: &Error) -> Option<usize> {
 }
 
 /// Words an error of the library without the values that it would quote.
-fn describe(error: Error) -> YamlError {
+fn describe(error: &Error) -> YamlError {
     let cause = match error.original_error() {
         Error::SerdeInvalidType { expected, .. } | Error::SerdeInvalidValue { expected, .. } => {
             format!("expected {expected}")
@@ -198,8 +232,16 @@ fn describe(error: Error) -> YamlError {
         Error::DuplicateMappingKey { key, .. } => {
             format!("the key {} is repeated", printable_name(key.as_deref().unwrap_or("?")))
         }
+        Error::TaggedStructFieldName { .. } | Error::TaggedEnumMismatch { .. } => {
+            "a tag, which starts with `!`, is not allowed here".to_owned()
+        }
+        Error::Unexpected { expected: "sequence start", .. } => "expected a list".to_owned(),
+        Error::Unexpected { expected: "mapping start", .. } => "expected a map of keys".to_owned(),
         Error::NullIntoString { .. } => "a value is missing".to_owned(),
         other => UserMessageFormatter.format_message(other).into_owned(),
     };
     YamlError { line: error.location().as_ref().map(Location::line), cause }
 }
+
+#[cfg(test)]
+mod tests;

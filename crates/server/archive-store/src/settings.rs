@@ -6,6 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use mainstay_user_files::text;
+
 /// The settings that name a file of CAs. They are ours, because `object_store` has none.
 const CA_FILE_SETTINGS: [&str; 2] = ["aws_ca_bundle", "ssl_cert_file"];
 
@@ -52,7 +54,7 @@ pub(crate) fn read_settings(prefix: &str, file: Option<&Path>) -> io::Result<Vec
     if let Some(path) = file {
         let add_path_to_error = |error| io::Error::other(format!("{}: {error}", path.display()));
         let contents = mainstay_env_os::read_file(path).map_err(add_path_to_error)?;
-        settings.extend(parse_settings(&String::from_utf8_lossy(&contents), path)?);
+        settings.extend(parse_settings(&text::decode_lossy(&contents), path)?);
     }
 
     let last_endpoint = settings.iter().rfind(|setting| {
@@ -100,7 +102,30 @@ fn parse_value(text: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn setting_survives_every_way_of_writing_it(
+            value in "[A-Za-z0-9/+=:.$-][A-Za-z0-9/+=:.$#-]{0,20}",
+            start in "\u{feff}?(# keys\r?\n)? ?(export )?",
+            equals in " ?= ?",
+            quote in "['\"]?",
+            end in "([ \t]#[ -~]{0,9})? ?(\r?\n)?",
+        ) {
+            let saved = format!("{start}AWS_TOKEN{equals}{quote}{value}{quote}{end}");
+            let settings = parse_settings(&text::decode_lossy(saved.as_bytes()), Path::new("f"))?;
+            let pairs = Vec::from_iter(settings.iter().map(|found| (&*found.name, &found.value)));
+            prop_assert_eq!(pairs, [("aws_token", &value)]);
+        }
+
+        #[test]
+        fn arbitrary_settings_do_not_panic(text in "[a=é'\"# \t\n\u{a0}]{0,12}") {
+            let _ = parse_settings(&text, Path::new("f"));
+        }
+    }
 
     #[test]
     fn setting_value_parser_strips_shell_quotes_and_comments() {

@@ -23,10 +23,11 @@
 
 mod audit_log;
 mod policy;
+mod policy_file;
 mod record;
 
 pub use audit_log::{AuditLog, AuditLogSettings, AuditSlot};
-pub use policy::{AuditDetail, AuditPolicy, AuditPolicyError, OutcomeFilter};
+pub use policy::{AuditDetail, AuditPolicy, OutcomeFilter};
 pub use record::{
     AuditRecord, AuditedOperation, AuthMethod, CallProtocol, RequestSummary, escape_key,
 };

@@ -2,8 +2,10 @@
 
 use std::cmp::Ordering;
 
-use serde::{Deserialize, Deserializer};
+use mainstay_user_files::yaml::YamlError;
+use serde::Deserialize;
 
+use crate::policy_file::parse_rules;
 use crate::record::{AuditRecord, RequestSummary, escape_key};
 
 /// How much of a call is recorded.
@@ -32,56 +34,24 @@ pub enum OutcomeFilter {
 }
 
 /// A policy rule, which applies if all of its lists match. An omitted list matches every call.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct AuditRule {
-    detail: AuditDetail,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AuditRule {
+    pub(crate) detail: AuditDetail,
     /// Method names, such as `Put` or `etcdserverpb.KV/Put`.
-    #[serde(default, deserialize_with = "null_as_empty")]
-    calls: Vec<String>,
+    pub(crate) calls: Vec<String>,
     /// User names. `""` matches callers without credentials.
-    #[serde(default)]
-    users: Option<Vec<String>>,
+    pub(crate) users: Option<Vec<String>>,
     /// Key prefixes. The rule applies if all keys and ranges of the call are under these prefixes.
     /// If only some are, it sets a minimum level of detail, and later rules are consulted.
-    #[serde(default, deserialize_with = "null_as_empty")]
-    prefixes: Vec<String>,
-    #[serde(default)]
-    outcomes: OutcomeFilter,
+    pub(crate) prefixes: Vec<String>,
+    pub(crate) outcomes: OutcomeFilter,
 }
 
 /// An ordered list of rules in which the first match wins. A call that matches no rule is
 /// recorded with its keys.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditPolicy {
-    #[serde(deserialize_with = "null_as_empty")]
     rules: Vec<AuditRule>,
-}
-
-/// Reads `null` as an empty collection, which is how many programs write one.
-fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
-
-/// Errors in a policy file.
-#[derive(Debug, thiserror::Error)]
-pub enum AuditPolicyError {
-    /// The file is not valid YAML, or does not have the structure of a policy.
-    #[error("{0}")]
-    Syntax(String),
-    /// A rule names a call that does not exist.
-    #[error(
-        "rule {rule}: unknown call {call:?}; specify a method such as Put, or etcdserverpb.KV/Put"
-    )]
-    UnknownCall {
-        /// Position of the rule in the file, starting at 1.
-        rule: usize,
-        /// The unrecognized method name.
-        call: String,
-    },
 }
 
 /// Frequent calls that only read data or renew leases. By default, only failures are recorded.
@@ -127,23 +97,12 @@ impl AuditPolicy {
     /// `package.Service/Method`.
     ///
     /// # Errors
-    /// Fails if the YAML is invalid or a rule names an unknown call. Such a rule would never
-    /// match, which could go unnoticed.
-    pub fn parse(yaml: &str, known_calls: &[&str]) -> Result<AuditPolicy, AuditPolicyError> {
-        let mut policy: AuditPolicy = serde_saphyr::from_str(yaml)
-            .map_err(|error| AuditPolicyError::Syntax(error.to_string()))?;
-
-        for (index, rule) in policy.rules.iter_mut().enumerate() {
-            let is_known =
-                |name: &String| known_calls.iter().any(|call| method_name_matches(name, call));
-            if let Some(call) = rule.calls.iter().find(|call| !is_known(call)) {
-                return Err(AuditPolicyError::UnknownCall { rule: index + 1, call: call.clone() });
-            }
-
-            // Records hold escaped keys, so the prefixes must be escaped in the same way.
-            for prefix in &mut rule.prefixes {
-                *prefix = escape_key(prefix.as_bytes());
-            }
+    /// Fails if the YAML is invalid, or if a rule has an empty condition or names an unknown call.
+    /// Such a rule would match always or never, which could go unnoticed.
+    pub fn parse(yaml: &str, known_calls: &[&str]) -> Result<AuditPolicy, YamlError> {
+        let policy = AuditPolicy { rules: parse_rules(yaml, known_calls)? };
+        if !known_calls.iter().any(|call| policy.may_record(call)) {
+            tracing::warn!("the audit policy records no calls");
         }
         Ok(policy)
     }
@@ -248,7 +207,7 @@ impl AuditRule {
 }
 
 /// Returns whether a full or short method name from a rule refers to `call`.
-fn method_name_matches(name_in_rule: &str, call: &str) -> bool {
+pub(crate) fn method_name_matches(name_in_rule: &str, call: &str) -> bool {
     // A streamed range returns the same keys, so it must not bypass a rule for `Range`.
     [call, call.strip_suffix("Stream").unwrap_or(call)].into_iter().any(|call| {
         name_in_rule == call
@@ -318,15 +277,6 @@ mod tests {
                 overlaps,
                 "{key} {range_end}"
             );
-        }
-    }
-
-    #[test]
-    fn list_in_policy_may_be_null() {
-        for empty in ["null", "~", "", "[]"] {
-            let yaml = format!("rules:\n- detail: none\n  calls: {empty}\n  prefixes: {empty}\n");
-            let rule = &AuditPolicy::parse(&yaml, &[]).unwrap().rules[0];
-            assert!(rule.calls.is_empty() && rule.prefixes.is_empty(), "{yaml}");
         }
     }
 

@@ -127,12 +127,6 @@ fn evaluate_policy(yaml: &str, modify: impl FnOnce(&mut AuditRecord)) -> AuditDe
 }
 
 #[test]
-fn audit_policy_reads_key_without_value_as_empty_list() {
-    let rules = "rules:\n- detail: call\n  prefixes:\n  # - /registry/pods/\n";
-    assert_eq!(evaluate_policy(rules, |_| {}), AuditDetail::Call);
-}
-
-#[test]
 fn audit_policy_applies_first_matching_rule() {
     let rules = "
 rules:

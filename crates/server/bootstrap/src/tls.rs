@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_certificates::{AcceptAnyServer, CaPool, ServerVerifier, read_certificates};
+use mainstay_certificates::{AcceptAnyServer, CaPool, ServerVerifier, read_trusted_certificates};
 use mainstay_config::{Config, TlsFiles, TlsVersion};
 use mainstay_startup_files::load_peer_client_tls;
 use rustls::client::Resumption;
@@ -82,9 +82,9 @@ fn build_client_config(
         .with_no_client_auth()
 }
 
-/// Reads all certificates in a file, and adds the path to any error.
+/// Reads the trusted certificates in a file, and adds the path to any error.
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    read_certificates(path).map_err(|error| file_error(path, &error))
+    read_trusted_certificates(path).map_err(|error| file_error(path, &error))
 }
 
 fn file_error(path: &Path, error: &dyn std::fmt::Display) -> Error {

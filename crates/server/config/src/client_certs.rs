@@ -1,8 +1,6 @@
 //! Rejects configurations that ask for client certificates, but under which the member would check
 //! none. Upstream etcd starts with them, and admits everybody.
 
-use serde_json::Value as Json;
-
 use crate::config::{Config, TlsFiles};
 use crate::settings::{FlagValue, FlagValues, default_value};
 use crate::table::{self, FlagSpec};
@@ -109,38 +107,16 @@ pub(crate) fn check_replaced_sources(
     Ok(())
 }
 
-/// Checks that a configuration file has no restriction in a place where it is not read. `node` is
-/// the value at the dotted `path`.
-pub(crate) fn check_misplaced_keys(
-    settings: &FlagValues,
-    node: &Json,
-    path: &str,
-) -> Result<(), InvalidConfig> {
-    for (key, value) in node.as_object().into_iter().flatten() {
-        let key = key.to_ascii_lowercase();
-        let key_path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-        if table::all_flags().any(|flag| flag.yaml_path == Some(&key_path)) {
-            continue;
+/// Checks that a key of the configuration file, which is not read at its dotted `path`, is not a
+/// restriction that the member lacks.
+pub(crate) fn check_ignored_key(settings: &FlagValues, path: &str) -> Result<(), InvalidConfig> {
+    let key = path.rsplit_once('.').map_or(path, |(_, key)| key);
+    let name = key.replace('_', "-");
+    match restricting_flags().find(|flag| flag.name == name) {
+        Some(flag) if !is_in_effect(settings, flag) => {
+            Err(ignored_error(&format!("{path} in the configuration file"), flag))
         }
-
-        let name = key.replace('_', "-");
-        if let Some(flag) = restricting_flags().find(|flag| flag.name == name)
-            && !is_switched_off(value)
-            && !is_in_effect(settings, flag)
-        {
-            return Err(ignored_error(&format!("{key_path} in the configuration file"), flag));
-        }
-        check_misplaced_keys(settings, value, &key_path)?;
-    }
-    Ok(())
-}
-
-fn is_switched_off(value: &Json) -> bool {
-    match value {
-        Json::Null | Json::Bool(false) => true,
-        Json::String(text) => matches!(text.as_str(), "" | "false"),
-        Json::Array(items) => items.is_empty(),
-        _ => false,
+        _ => Ok(()),
     }
 }
 

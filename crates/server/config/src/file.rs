@@ -1,18 +1,22 @@
-//! Parser for the configuration file, YAML or JSON (which is a subset of YAML).
+//! Reads the configuration file, YAML or JSON (which is a subset of YAML).
 //!
-//! As in etcd, keys are case-insensitive, and unknown keys are ignored, unless they are meant
-//! to require client certificates.
+//! As in etcd, keys are case-insensitive, and an unknown key does not stop the member, unless it is
+//! meant to require client certificates. Unlike etcd, we warn of everything that has no effect.
 
-use std::ops::Range;
+mod node;
+mod value;
 
-use serde_json::Value as Json;
-use serde_saphyr::DuplicateKeyPolicy;
+use std::collections::BTreeSet;
+use std::fmt::Display;
 
-use crate::Url;
-use crate::renamed_flags::{REMOVED_FLAGS, RENAMED_FLAGS};
-use crate::settings::{FlagValue, FlagValueError, FlagValues, renamed_flag_type, sort_and_dedup};
+use mainstay_user_files::yaml::{self, Document, YamlError, printable_name};
+
+use crate::renamed_flags::{RemovedFlag, find_removed, find_renamed};
+use crate::settings::{FlagValues, renamed_flag_type};
 use crate::table::{self, FlagSpec, FlagType};
-use crate::{ConfigNotice, Gates, InvalidConfig, client_certs};
+use crate::{ConfigNotice, InvalidConfig, client_certs};
+use node::{Entries, Entry, Node};
+use value::{FileValue, FileValueError};
 
 /// Parses the contents of a configuration file.
 ///
@@ -20,248 +24,173 @@ use crate::{ConfigNotice, Gates, InvalidConfig, client_certs};
 ///
 /// Fails if the document is not a YAML map, has an invalid value, or enables the v2 proxy.
 pub(crate) fn parse_config_file(
-    document: &str,
+    text: &str,
     notices: &mut Vec<ConfigNotice>,
 ) -> Result<FlagValues, InvalidConfig> {
-    let document_root = parse_yaml(document)
+    let file: Document<Node> = yaml::parse_unmerged(text)
         .map_err(|error| InvalidConfig(format!("error parsing the configuration file: {error}")))?;
-    let root = match document_root {
-        Json::Null => Json::Object(serde_json::Map::new()),
-        Json::Object(_) => document_root,
+    notices.extend(file.unread.iter().map(warning));
+
+    let mut reader =
+        FileReader { file: &file, notices, settings: FlagValues::default(), unknown: Vec::new() };
+    match &file.value {
+        Node::Null => {}
+        Node::Map(entries) => reader.read_section("", entries)?,
         _ => return Err(InvalidConfig("the configuration file is not a map of keys".to_owned())),
-    };
-
-    let mut settings = FlagValues::default();
-    for flag in table::all_flags() {
-        let Some(path) = flag.yaml_path else { continue };
-        let Some(json) = look_up_path(&root, path)? else { continue };
-        if is_empty_value_meaning_default(flag, json) {
-            continue;
-        }
-
-        // etcd reads each of these lists from a comma-separated string.
-        let value = match flag.name {
-            "cors" | "host-whitelist" => parse_string(json)
-                .and_then(|joined_items| Ok(FlagValue::parse(flag.kind, &joined_items)?)),
-            _ => convert_value(flag.kind, json),
-        }
-        .map_err(|error| InvalidConfig(format!("configuration file: {path}: {error}")))?;
-        settings.set(flag, value);
     }
 
-    for renamed_flag in RENAMED_FLAGS {
-        let Some(json) = look_up_path(&root, renamed_flag.old_name)? else { continue };
-        let value = convert_value(renamed_flag_type(renamed_flag), json).map_err(|error| {
-            InvalidConfig(format!("configuration file: {}: {error}", renamed_flag.old_name))
-        })?;
-        settings.set_renamed(renamed_flag, value);
+    for (section, entry) in reader.unknown {
+        check_misplaced_restriction(&reader.settings, &section, entry)?;
     }
-
-    for removed_flag in REMOVED_FLAGS {
-        // etcd's sample file still contains removed keys, with empty values or "off".
-        if let Some(json) = look_up_path(&root, removed_flag.name)?
-            && !matches!(json.as_str(), Some("" | "off"))
-            && json.as_bool() != Some(false)
-        {
-            // YAML reads an unquoted `on` as true.
-            removed_flag.reject_v2_proxy(json.as_str().unwrap_or("on"))?;
-            notices.push(ConfigNotice::warn(format!(
-                "{} in the configuration file is not used: {}",
-                removed_flag.name, removed_flag.advice
-            )));
-        }
-    }
-
-    client_certs::check_misplaced_keys(&settings, &root, "")?;
-    Ok(settings)
+    Ok(reader.settings)
 }
 
-/// Parses YAML as etcd does.
-fn parse_yaml(document: &str) -> Result<Json, serde_saphyr::Error> {
-    let mut document = document.trim_start_matches('\u{feff}').to_owned();
-    loop {
-        // Keep snippets out of error messages, because the file may contain secrets.
-        let options = serde_saphyr::options! {
-            duplicate_keys: DuplicateKeyPolicy::LastWins,
-            legacy_octal_numbers: true,
-            with_snippet: false,
-        };
-        // Only the first document is used. Templates often emit extra `---` separators.
-        let result = serde_saphyr::read_with_options(&mut document.as_bytes(), options).next();
-
-        // etcd reads a number that overflows as a string. To do the same, quote the value and
-        // parse the document again.
-        let Some(Err(error)) = &result else {
-            return result.unwrap_or(Ok(Json::Null));
-        };
-        let Some(span) = find_overflowing_number(&document, error) else {
-            return result.unwrap_or(Ok(Json::Null));
-        };
-        document.insert(span.end, '\'');
-        document.insert(span.start, '\'');
-    }
+/// Collects the settings of a file.
+struct FileReader<'a> {
+    file: &'a Document<Node>,
+    notices: &'a mut Vec<ConfigNotice>,
+    settings: FlagValues,
+    /// The entries that set nothing, each with its section.
+    unknown: Vec<(String, &'a Entry)>,
 }
 
-/// Returns the bytes of `document` that caused `error`, if they are a float such as `5e871234`, or a
-/// hexadecimal number of more than 64 bits. Random tokens can look like both.
-fn find_overflowing_number(document: &str, error: &serde_saphyr::Error) -> Option<Range<usize>> {
-    let (start, _) = document.char_indices().nth(error.location()?.span().offset() as usize)?;
-    let text = &document[start..];
-    if let serde_saphyr::Error::NonFiniteFloat { value, .. } = error {
-        return text.starts_with(value).then_some(start..start + value.len());
-    }
-
-    let digit_count = text.strip_prefix("0x")?.bytes().take_while(u8::is_ascii_hexdigit).count();
-    (digit_count > 16).then_some(start..start + "0x".len() + digit_count)
-}
-
-/// Returns whether an empty value means the default. That applies to URLs, and to the lists that
-/// etcd reads from a comma-separated string.
-fn is_empty_value_meaning_default(flag: &FlagSpec, json: &Json) -> bool {
-    let is_comma_separated =
-        flag.kind == FlagType::Urls || matches!(flag.name, "cors" | "host-whitelist");
-    is_comma_separated && json.as_str() == Some("")
-}
-
-/// Returns the value at a dotted path. Returns `None` if the value is missing or null.
-fn look_up_path<'a>(root: &'a Json, path: &str) -> Result<Option<&'a Json>, InvalidConfig> {
-    let mut node = root;
-    let mut parent_key = "";
-    for segment in path.split('.') {
-        let map = match node {
-            Json::Object(map) => map,
-            Json::Null => return Ok(None),
-            _ => return Err(InvalidConfig(format!("invalid {parent_key}"))),
-        };
-
-        let exact_match = map.get(segment);
-        let find_ignoring_case = || {
-            map.iter().find(|(key, _)| key.eq_ignore_ascii_case(segment)).map(|(_, value)| value)
-        };
-        let Some(child) = exact_match.or_else(find_ignoring_case) else { return Ok(None) };
-        node = child;
-        parent_key = segment;
-    }
-    Ok(if node.is_null() { None } else { Some(node) })
-}
-
-/// A value in the configuration file that is invalid for its flag.
-#[derive(Debug, thiserror::Error)]
-enum FileValueError {
-    /// The value has the wrong type. Holds a description of the expected type.
-    #[error("expected {0}")]
-    WrongType(&'static str),
-    #[error("unexpected clusterState {0:?}")]
-    ClusterState(String),
-    #[error(transparent)]
-    Value(#[from] FlagValueError),
-}
-
-/// Converts a value to the type of its flag. The error describes the expected type.
-fn convert_value(kind: FlagType, json: &Json) -> Result<FlagValue, FileValueError> {
-    Ok(match kind {
-        FlagType::Bool => {
-            FlagValue::Bool(parse_bool(json).ok_or(FileValueError::WrongType("true or false"))?)
-        }
-        FlagType::Text => FlagValue::Text(parse_string(json)?),
-        FlagType::List => FlagValue::List(parse_string_list(json)?),
-        FlagType::Set => FlagValue::List(sort_and_dedup(parse_string_list(json)?)),
-        FlagType::Origins => FlagValue::parse(kind, &parse_string(json)?)?,
-        FlagType::Urls => match json.as_str() {
-            Some(urls) => FlagValue::Urls(Url::parse_list(urls).map_err(FlagValueError::Url)?),
-            None => return Err(FileValueError::WrongType("a string of comma-separated URLs")),
-        },
-        FlagType::Uint => FlagValue::Uint(
-            parse_integer(json).ok_or(FileValueError::WrongType("a whole number, 0 or more"))?,
-        ),
-        FlagType::Uint32 => FlagValue::Uint(
-            parse_integer::<u32>(json)
-                .ok_or(FileValueError::WrongType("a whole number of at most 4294967295"))?
-                .into(),
-        ),
-        FlagType::Int => {
-            FlagValue::Int(parse_integer(json).ok_or(FileValueError::WrongType("a whole number"))?)
-        }
-        FlagType::Duration => FlagValue::Duration(
-            parse_integer(json)
-                .ok_or(FileValueError::WrongType("a duration as a whole number of nanoseconds"))?,
-        ),
-        FlagType::Choice(choices) => {
-            let choice = parse_string(json)?;
-            match (choice.as_str(), choices) {
-                // In etcd, an empty `initial-cluster-state` means `new`.
-                ("", [first_choice, ..]) => FlagValue::Text((*first_choice).to_owned()),
-                (_, ["new", "existing"]) if !choices.contains(&choice.as_str()) => {
-                    return Err(FileValueError::ClusterState(choice));
-                }
-                _ => FlagValue::parse(kind, &choice)?,
+impl<'a> FileReader<'a> {
+    /// Reads a map. `section` is its path with a final dot, or is empty for the top level.
+    fn read_section(&mut self, section: &str, entries: &'a Entries) -> Result<(), InvalidConfig> {
+        let mut seen_keys = BTreeSet::new();
+        // Of keys that differ only in case, the greatest comes last and wins, as in etcd.
+        for (key, entry) in entries {
+            let key = key.to_ascii_lowercase();
+            self.read_entry(section, &key, entry)?;
+            if !seen_keys.insert(key) {
+                self.warn(
+                    entry,
+                    format!("the key {} is repeated", printable_name(&entry.key.value)),
+                );
             }
         }
-        FlagType::Gates => {
-            FlagValue::Gates(Gates::parse(&parse_string(json)?).map_err(FlagValueError::Gates)?)
+        Ok(())
+    }
+
+    fn read_entry(
+        &mut self,
+        section: &str,
+        key: &str,
+        entry: &'a Entry,
+    ) -> Result<(), InvalidConfig> {
+        let path = format!("{section}{key}");
+        let value = FileValue { file: self.file, node: &entry.value };
+        let value_error = |error: FileValueError| invalid(entry, format!("{path}: {error}"));
+        let is_null = matches!(entry.value.value, Node::Null);
+
+        if key.contains('.') {
+            // A dotted key is no substitute for a section.
+            self.skip_unknown(section, entry)?;
+        } else if let Some(flag) = table::all_flags().find(|flag| flag.yaml_path == Some(&path)) {
+            if !is_null {
+                self.set(flag, value).map_err(value_error)?;
+            }
+        } else if let Some(renamed_flag) = find_renamed(&path) {
+            if !is_null {
+                let value = value.convert(renamed_flag_type(renamed_flag)).map_err(value_error)?;
+                self.settings.set_renamed(renamed_flag, value);
+            }
+        } else if let Some(removed_flag) = find_removed(&path) {
+            self.skip_removed(removed_flag, entry)?;
+        } else if is_section(&path) {
+            match &entry.value.value {
+                Node::Null => {}
+                Node::Map(entries) => self.read_section(&format!("{path}."), entries)?,
+                _ => return Err(value_error(FileValueError::WrongType("a map of keys"))),
+            }
+        } else {
+            self.skip_unknown(section, entry)?;
         }
-    })
-}
-
-/// Parses an integer. Also accepts floats such as `8.589934592e+09`, which Helm templates emit.
-fn parse_integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
-    /// 2^53. An `f64` represents every integer up to this value exactly.
-    const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
-
-    let integer = if let Some(value) = json.as_i64() {
-        i128::from(value)
-    } else if let Some(value) = json.as_u64() {
-        i128::from(value)
-    } else {
-        json.as_f64().filter(|value| value.fract() == 0.0 && value.abs() <= MAX_EXACT_INTEGER)?
-            as i128
-    };
-    T::try_from(integer).ok()
-}
-
-/// Parses a boolean. Like etcd, accepts YAML 1.1 spellings such as `yes`, but not a quoted `true`.
-fn parse_bool(json: &Json) -> Option<bool> {
-    match json {
-        Json::Bool(value) => Some(*value),
-        Json::String(word) => match word.to_ascii_lowercase().as_str() {
-            "yes" | "on" | "y" => Some(true),
-            "no" | "off" | "n" => Some(false),
-            _ => None,
-        },
-        _ => None,
+        Ok(())
     }
-}
 
-/// Parses a string. As in etcd, unquoted numbers are rejected, because they may have lost digits
-/// (`name: 010`), and an altered name or token would change the member's identity.
-fn parse_string(json: &Json) -> Result<String, FileValueError> {
-    match json {
-        Json::String(value) => Ok(value.clone()),
-        Json::Number(_) | Json::Bool(_) => {
-            Err(FileValueError::WrongType("a string; put it in quotes"))
+    fn set(&mut self, flag: &'static FlagSpec, value: FileValue<'_>) -> Result<(), FileValueError> {
+        // etcd reads these lists, and those of URLs, from a comma-separated string. An empty one
+        // means the default.
+        let is_joined_list = matches!(flag.name, "cors" | "host-whitelist");
+        let is_empty = matches!(&value.node.value, Node::Text(text) if text.is_empty());
+        if is_empty && (is_joined_list || flag.kind == FlagType::Urls) {
+            return Ok(());
         }
-        _ => Err(FileValueError::WrongType("a string")),
+
+        let value =
+            if is_joined_list { value.parse_as_flag(flag.kind) } else { value.convert(flag.kind) };
+        self.settings.set(flag, value?);
+        Ok(())
+    }
+
+    fn skip_removed(&mut self, flag: &RemovedFlag, entry: &Entry) -> Result<(), InvalidConfig> {
+        // etcd's sample file still contains removed keys, with empty values or "off".
+        if entry.value.value.is_off() {
+            return Ok(());
+        }
+
+        // YAML reads an unquoted `on` as true.
+        flag.reject_v2_proxy(match &entry.value.value {
+            Node::Text(mode) => mode,
+            _ => "on",
+        })?;
+        self.warn(entry, format!("{} is not used: {}", flag.name, flag.advice));
+        Ok(())
+    }
+
+    fn skip_unknown(&mut self, section: &str, entry: &'a Entry) -> Result<(), InvalidConfig> {
+        // Our parser joins such a comment and the quoted key in the next line. etcd's fails.
+        let key = &entry.key.value;
+        if key.starts_with("//") && key.ends_with('"') {
+            return Err(invalid(entry, "// does not start a comment; use #"));
+        }
+
+        let advice = match table::find(key).map(|flag| flag.yaml_path) {
+            Some(Some(path)) => format!("; its place is {path}"),
+            Some(None) => "; it can only be a flag".to_owned(),
+            None => String::new(),
+        };
+        let name = printable_name(key);
+        self.warn(entry, format!("the unknown key {section}{name} is ignored{advice}"));
+        self.unknown.push((section.to_owned(), entry));
+        Ok(())
+    }
+
+    fn warn(&mut self, entry: &Entry, message: String) {
+        self.notices.push(warning(&YamlError::at(&entry.key, message)));
     }
 }
 
-/// Parses a list of strings. As in etcd, a comma-separated string is not accepted.
-fn parse_string_list(json: &Json) -> Result<Vec<String>, FileValueError> {
-    match json {
-        Json::Array(items) => items.iter().map(parse_string).collect(),
-        _ => Err(FileValueError::WrongType("a list of strings")),
-    }
+/// Returns whether some flag has its key inside the map at `path`.
+fn is_section(path: &str) -> bool {
+    let mut remainders = table::all_flags().filter_map(|flag| flag.yaml_path?.strip_prefix(path));
+    remainders.any(|remainder| remainder.starts_with('.'))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn yaml_scalar_types_match_upstream_parser() {
-        let document =
-            "\u{feff}# é\r\na: 5e871234\r\nb: [1e999, 0100, 1e3] # 1e999\nc: x5e871234\n";
-        let expected =
-            serde_json::json!({"a": "5e871234", "b": ["1e999", 64, 1e3], "c": "x5e871234"});
-        assert_eq!(parse_yaml(document).expect("valid YAML"), expected);
+/// Checks that neither an unknown entry nor anything inside it is meant to restrict clients.
+fn check_misplaced_restriction(
+    settings: &FlagValues,
+    section: &str,
+    entry: &Entry,
+) -> Result<(), InvalidConfig> {
+    let path = format!("{section}{}", entry.key.value.to_ascii_lowercase());
+    if !entry.value.value.is_off() {
+        client_certs::check_ignored_key(settings, &path)?;
     }
+
+    if let Node::Map(entries) = &entry.value.value {
+        for inner_entry in entries.values() {
+            check_misplaced_restriction(settings, &format!("{path}."), inner_entry)?;
+        }
+    }
+    Ok(())
+}
+
+fn warning(problem: &YamlError) -> ConfigNotice {
+    ConfigNotice::warn(format!("configuration file: {problem}"))
+}
+
+fn invalid(entry: &Entry, cause: impl Display) -> InvalidConfig {
+    InvalidConfig(format!("configuration file: {}", YamlError::at(&entry.key, cause)))
 }

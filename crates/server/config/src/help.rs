@@ -67,10 +67,9 @@ pub fn flags_markdown() -> String {
          can also be set with the environment variable `ETCD_X_Y`. With `--config-file`, all \
          other flags and variables are ignored. A flag marked *no effect yet* is accepted with a \
          warning. A flag marked *no effect* is accepted, but is not needed for the reason \
-         given.\n\nIn a configuration file, keys are case-insensitive, unknown keys are ignored \
-         unless they are meant to require client certificates, \
-         durations are whole nanoseconds, a string that looks like a number needs quotes, and an \
-         empty URL selects the default.\n",
+         given.\n\nIn a configuration file, keys are case-insensitive, unknown keys cause a warning, \
+         or an error if they are meant to require client certificates, durations are whole \
+         nanoseconds, and an empty URL selects the default.\n",
     );
 
     for section in SECTIONS.iter().filter(|section| has_documented_flags(section.flags)) {

@@ -349,6 +349,17 @@ proptest! {
     }
 
     #[test]
+    fn config_file_keeps_spelling_of_unquoted_numbers(
+        token in "[-+]?[0-9][0-9_]{0,45}|0x[0-9a-f]{1,40}|[0-9]{1,3}[.e][0-9]{1,6}|tRue",
+        earlier_lines in "(# é\n)?(x: '1'#é\n)?(y: \\[1e999, 1e999\\]\n)?",
+        comment in " {0,2}| # é",
+    ) {
+        let yaml = format!("{earlier_lines}initial-cluster-token: &a {token}{comment}\nname: *a\n");
+        let settings = file::parse_config_file(&yaml, &mut Vec::new())?.to_texts();
+        prop_assert_eq!([&settings["initial-cluster-token"], &settings["name"]], [&token; 2]);
+    }
+
+    #[test]
     fn arbitrary_config_file_does_not_panic(
         args in prop::collection::vec(argument_strategy(), 0..5),
         noise in any::<String>(),

@@ -56,7 +56,7 @@ pub fn load_config(args: &[String], env: &[(String, String)]) -> ConfigOutcome {
     load(&ConfigSources {
         args,
         env,
-        read_file: &|path| std::fs::read_to_string(unescape_path(path)),
+        read_file: &|path| mainstay_user_files::text::read(unescape_path(path)),
         default_host: &default_host,
     })
 }

@@ -4,7 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_types::base64;
+use mainstay_user_files::text;
+use mainstay_user_files::yaml::{self, Spanned, YamlError, null_as_empty, printable_name};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::kms::KmsPlugin;
 use crate::stanzas::WrappingKey;
@@ -15,19 +18,16 @@ pub enum EncryptionKeyError {
     /// The key file cannot be read.
     #[error("the key file {path} cannot be read: {1}", path = .0.display())]
     Read(PathBuf, io::Error),
-    /// The key file is malformed. The parser's message is omitted because it could quote a key.
+    /// The key file is malformed.
     #[error(
-        "the key file {} is invalid: it needs `providers`, a list of `aesgcm` with `keys`, `kms` \
-         with `apiVersion: v2`, `name` and a `unix://` `endpoint`, and `identity`",
-        .0.display()
-    )]
-    Malformed(PathBuf),
-    /// A secret is not 32 bytes of base64-encoded data.
-    #[error(
-        "the secret of key {1:?} in {path} must be 32 bytes in base64: head -c 32 /dev/urandom | base64",
+        "the key file {path} is invalid: {1}. It holds only the `providers` of an \
+         EncryptionConfiguration",
         path = .0.display()
     )]
-    InvalidSecret(PathBuf, String),
+    Malformed(PathBuf, YamlError),
+    /// A provider or a key is unusable.
+    #[error("the key file {path} is invalid: {1}", path = .0.display())]
+    InvalidProvider(PathBuf, YamlError),
     /// A KMS plugin did not respond, or returned an error.
     #[error("the KMS plugin {name:?} at {endpoint} failed: {cause}")]
     Plugin {
@@ -46,7 +46,7 @@ pub enum EncryptionKeyError {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct KeyFile {
-    providers: Vec<ProviderConfig>,
+    providers: Spanned<Option<Vec<Spanned<ProviderConfig>>>>,
 }
 
 #[derive(Deserialize)]
@@ -58,25 +58,32 @@ struct ProviderConfig {
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct IdentityConfig {}
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct AesGcmConfig {
+    #[serde(deserialize_with = "null_as_empty")]
     keys: Vec<NamedSecret>,
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct NamedSecret {
     name: String,
-    secret: String,
+    secret: Spanned<String>,
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct KmsConfig {
     api_version: String,
     name: String,
     endpoint: String,
+    /// Accepted, so that a provider can be copied from the API server's file.
+    #[serde(rename = "timeout")]
+    _timeout: Option<IgnoredAny>,
 }
 
 /// The content of a key file.
@@ -98,34 +105,110 @@ impl KeyProviders {
     pub(crate) fn read(path: &Path) -> Result<KeyProviders, EncryptionKeyError> {
         let bytes = mainstay_env_os::read_file(path)
             .map_err(|error| EncryptionKeyError::Read(path.into(), error))?;
-        let malformed_error = || EncryptionKeyError::Malformed(path.into());
-        let file: KeyFile = serde_saphyr::from_str(&String::from_utf8_lossy(&bytes))
-            .map_err(|_| malformed_error())?;
+        KeyProviders::parse(&text::decode_lossy(&bytes), path)
+    }
 
-        let writes_plaintext =
-            file.providers.first().ok_or_else(malformed_error)?.identity.is_some();
+    fn parse(text: &str, path: &Path) -> Result<KeyProviders, EncryptionKeyError> {
+        let file: KeyFile =
+            yaml::parse(text).map_err(|error| EncryptionKeyError::Malformed(path.into(), error))?;
+        let invalid_provider = |error| EncryptionKeyError::InvalidProvider(path.into(), error);
+
+        let configs = file.providers.value.as_deref().unwrap_or_default();
+        let Some(first_config) = configs.first() else {
+            return Err(invalid_provider(YamlError::at(&file.providers, "providers is empty")));
+        };
+        let writes_plaintext = first_config.value.identity.is_some();
         let mut providers = KeyProviders { writes_plaintext, ..KeyProviders::default() };
-        for provider in file.providers {
-            match (provider.aesgcm, provider.kms, provider.identity) {
-                (Some(aes), None, None) if !aes.keys.is_empty() => {
-                    for NamedSecret { name, secret } in aes.keys {
-                        let key = base64::decode(secret.as_bytes())
-                            .and_then(|bytes| WrappingKey::new(&bytes))
-                            .ok_or_else(|| {
-                                EncryptionKeyError::InvalidSecret(path.into(), name.clone())
-                            })?;
-                        providers.keys.push((name, key));
-                    }
-                }
-                (None, Some(kms), None)
-                    if kms.api_version == "v2" && kms.endpoint.starts_with("unix://") =>
-                {
-                    providers.plugins.push(KmsPlugin::new(kms.name, kms.endpoint));
-                }
-                (None, None, Some(_)) => providers.reads_plaintext = true,
-                _ => return Err(malformed_error()),
-            }
+        for config in configs {
+            providers.add(config).map_err(invalid_provider)?;
         }
         Ok(providers)
+    }
+
+    fn add(&mut self, config: &Spanned<ProviderConfig>) -> Result<(), YamlError> {
+        let refuse = |cause| Err(YamlError::at(config, cause));
+        let ProviderConfig { aesgcm, kms, identity } = &config.value;
+        match (aesgcm, kms, identity) {
+            (Some(aes), None, None) if aes.keys.is_empty() => return refuse("aesgcm has no keys"),
+            (Some(aes), None, None) => {
+                for key in &aes.keys {
+                    self.keys.push((key.name.clone(), key.decode()?));
+                }
+            }
+            (None, Some(kms), None) => {
+                if kms.api_version != "v2" || !kms.endpoint.starts_with("unix://") {
+                    return refuse("kms needs `apiVersion: v2` and a `unix://` endpoint");
+                }
+                self.plugins.push(KmsPlugin::new(kms.name.clone(), kms.endpoint.clone()));
+            }
+            (None, None, Some(_)) => self.reads_plaintext = true,
+            _ => return refuse("a provider needs exactly one of aesgcm, kms and `identity: {}`"),
+        }
+        Ok(())
+    }
+}
+
+impl NamedSecret {
+    fn decode(&self) -> Result<WrappingKey, YamlError> {
+        let bytes = base64::decode(self.secret.value.as_bytes());
+        bytes.and_then(|bytes| WrappingKey::new(&bytes)).ok_or_else(|| {
+            let cause = format!(
+                "the secret of key {:?} must be 32 bytes in base64: head -c 32 /dev/urandom | base64",
+                printable_name(&self.name)
+            );
+            YamlError::at(&self.secret, cause)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const SECRET: &str = "c2VjcmV0IGlzIHNlY3VyZSwgb3IgaXMgaXQ/Pz8/Pz8=";
+
+    fn sample() -> String {
+        format!(
+            "providers:\n- aesgcm:\n    keys:\n    - name: a\n      secret: {SECRET}\n- identity: {{}}\n"
+        )
+    }
+
+    fn find_error(text: &str) -> Option<String> {
+        KeyProviders::parse(text, Path::new("keys")).err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn key_file_error_names_line_and_cause() {
+        assert_eq!(find_error(&format!("---\n{}---\n", sample())), None);
+        for (old, new, expected) in [
+            ("aesgcm", "aescbc", "line 2: unknown key aescbc"),
+            ("identity: {}", "identity:", "line 6: a provider needs"),
+            ("secret:", "Secret:", "line 5: unknown key Secret"),
+            ("=", "", "line 5: the secret of key \"a\""),
+            ("- identity", "providers:\n- identity", "line 6: the key providers is repeated"),
+            ("providers", "kind: A\nproviders", "EncryptionConfiguration"),
+        ] {
+            let error = find_error(&sample().replace(old, new)).unwrap();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn error_in_mistyped_key_file_does_not_quote_secret(
+            edits in prop::collection::vec((any::<prop::sample::Index>(), "[-:{}\\[\\],&*!|'\"#\t\n ]{0,2}"), 1..4),
+        ) {
+            // The secret is a single character until the edits are done, so that it stays whole.
+            let mut text = sample().replace(SECRET, "$");
+            for (index, typed) in edits {
+                let offset = index.index(text.len());
+                text.replace_range(offset..=offset, &typed);
+            }
+
+            let error = find_error(&text.replace('$', SECRET)).unwrap_or_default();
+            prop_assert!(!error.contains(&SECRET[..8]), "{}", error);
+        }
     }
 }

@@ -131,7 +131,7 @@ pub(crate) async fn run_user_add(
 }
 
 fn obtain_new_password(is_interactive: bool, name: &str) -> Result<String, EtcdctlError> {
-    if is_interactive { password::read_new_password(name) } else { Ok(password::read_first_word()) }
+    if is_interactive { password::read_new_password(name) } else { password::read_first_word() }
 }
 
 pub(crate) async fn run_user_delete(

@@ -1,12 +1,14 @@
 //! Reads passwords from a terminal without echo, or from a pipe.
 
-use std::io::{BufRead as _, Read as _, Write as _};
+use std::io::{BufRead, Write as _};
 use std::os::fd::AsFd;
 
 use mainstay_env_os::BlockingStream;
+use mainstay_user_files::text;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use crate::error::EtcdctlError;
+use crate::output::print_error;
 
 /// Keeps terminal echo disabled until it is dropped.
 struct NoEchoGuard<'a, F: AsFd> {
@@ -47,14 +49,17 @@ pub(crate) fn read_password(prompt: &str) -> std::io::Result<String> {
     stdout.flush()?;
 
     let echo_guard = NoEchoGuard::new(&stdin);
-    let mut line = String::new();
-    let read_result = stdin.lock().read_line(&mut line);
+    let read_result = read_line(&mut stdin.lock());
     drop(echo_guard);
 
-    match read_result? {
-        0 => Err(std::io::Error::other("EOF")),
-        _ => Ok(line.trim_end_matches(['\r', '\n']).to_owned()),
-    }
+    read_result?.ok_or_else(|| std::io::Error::other("EOF"))
+}
+
+/// Reads a line without a byte order mark or a line ending. Returns `None` at the end of `input`.
+fn read_line(input: &mut impl BufRead) -> std::io::Result<Option<String>> {
+    let mut bytes = Vec::new();
+    input.read_until(b'\n', &mut bytes)?;
+    Ok(text::decode(&bytes)?.lines().next().map(str::to_owned))
 }
 
 /// Prompts for a new password and its confirmation.
@@ -78,14 +83,28 @@ pub(crate) fn read_new_password(user: &str) -> Result<String, EtcdctlError> {
 }
 
 /// Reads the first word of standard input, which is the password with `--interactive=false`.
-pub(crate) fn read_first_word() -> String {
-    let mut word = Vec::new();
-    for byte in BlockingStream(std::io::stdin().lock()).bytes() {
-        match byte {
-            Ok(b' ' | b'\t' | b'\r') if word.is_empty() => {}
-            Ok(byte) if !byte.is_ascii_whitespace() => word.push(byte),
-            Ok(_) | Err(_) => break,
-        }
+pub(crate) fn read_first_word() -> Result<String, EtcdctlError> {
+    let line = read_line(&mut BlockingStream(std::io::stdin().lock()))
+        .map_err(|error| EtcdctlError::bad_args(format!("cannot read the password: {error}")))?
+        .unwrap_or_default();
+
+    let mut words = line.split_ascii_whitespace();
+    let password = words.next().unwrap_or_default();
+    if words.next().is_some() {
+        print_error("Warning: the password is only the first word of the line");
     }
-    String::from_utf8_lossy(&word).into_owned()
+    Ok(password.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_has_no_byte_order_mark_or_line_ending() {
+        for saved in ["secret", "secret\n", "secret\r\nnext\r\n", "\u{feff}secret\r\n"] {
+            assert_eq!(read_line(&mut saved.as_bytes()).unwrap().unwrap(), "secret");
+        }
+        assert!(read_line(&mut &b"s\0e\0\n\0"[..]).is_err());
+    }
 }

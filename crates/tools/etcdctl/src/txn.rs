@@ -63,11 +63,25 @@ fn read_section<T>(
             return Err(EtcdctlError::new(EXIT_INVALID_INPUT, "EOF"));
         }
 
-        let line = line.trim_ascii();
-        if line.is_empty() {
+        let content = trim(&line);
+        if content.is_empty() {
             return Ok(items);
         }
-        items.push(parse_line(line)?);
+        // Keys and values may be binary, so the encoding matters only to explain a failure.
+        items.push(parse_line(content).map_err(|mut error| {
+            if mainstay_user_files::text::decode(&line).is_err() {
+                error.message.push_str(" (the input is not UTF-8 text)");
+            }
+            error
+        })?);
+    }
+}
+
+/// Removes a byte order mark and, like upstream, any kind of space around a line.
+fn trim(line: &[u8]) -> &[u8] {
+    match str::from_utf8(line) {
+        Ok(text) => text.trim_start_matches('\u{feff}').trim().as_bytes(),
+        Err(_) => line.trim_ascii(),
     }
 }
 
@@ -239,7 +253,32 @@ pub(crate) fn split_words(text: &[u8]) -> Option<Vec<OsString>> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn txn_keeps_any_key_and_value_in_every_saved_form(
+            key in prop::collection::vec(any::<u8>(), 1..8),
+            value in prop::collection::vec(any::<u8>(), 1..8),
+            start in "\u{feff}? ?",
+            line_ending in "[ \t\u{a0}]{0,2}\r?\n",
+        ) {
+            let quoted_key = quote(&key);
+            let quoted_value = quote(&value);
+            let text = format!(
+                "{start}value({quoted_key}) = {quoted_value}\n\nput -- {quoted_key} {quoted_value}\n\n\n"
+            );
+            let txn = read_txn(&mut text.replace('\n', &line_ending).as_bytes(), false);
+            let txn = txn.map_err(|error| TestCaseError::fail(error.message))?;
+
+            prop_assert_eq!(&txn.compare[0].key, &key);
+            prop_assert_eq!(&txn.compare[0].target_union, &Some(TargetUnion::Value(value.clone().into())));
+            let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
+            prop_assert_eq!(txn.success, [pb::RequestOp { request: Some(Request::RequestPut(put)) }]);
+        }
+    }
 
     #[test]
     fn txn_compare_accepts_backquotes_and_double_quotes() {

@@ -27,11 +27,24 @@ impl OutputDir {
 
     /// Reads a file, which may still be queued. Returns `None` if it does not exist.
     pub(super) fn read(&self, name: &str) -> Result<Option<String>> {
+        self.read_with(name, |path| fs::read_to_string(path))
+    }
+
+    /// Like [`OutputDir::read`], for a file that an editor may have saved in another encoding.
+    pub(super) fn read_edited(&self, name: &str) -> Result<Option<String>> {
+        self.read_with(name, |path| mainstay_user_files::text::read(path))
+    }
+
+    fn read_with(
+        &self,
+        name: &str,
+        read_file: fn(&Path) -> std::io::Result<String>,
+    ) -> Result<Option<String>> {
         let path = self.root.join(name);
         if let Some(contents) = self.pending_files.get(&path) {
             return Ok(Some(contents.clone()));
         }
-        match fs::read_to_string(&path) {
+        match read_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             result => result.map(Some).with_context(|| format!("cannot read {}", path.display())),
         }

@@ -43,6 +43,11 @@ pub(super) fn collect(spec: &ClusterSpec, host: &HostSpec) -> Result<Variables> 
             !generated.contains_key(&name) || name.starts_with("ETCD_LISTEN_"),
             "remove {key}, which is generated for each host"
         );
+        // A host can cancel a setting of the cluster by giving it no value.
+        let Some(value) = value.as_ref().or(generated.get(&name)) else {
+            variables.remove(&name);
+            continue;
+        };
         ensure!(!value.contains(char::is_control), "the value of {key} must be a single line");
         variables.insert(name, value.clone());
     }

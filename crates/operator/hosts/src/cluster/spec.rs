@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use jiff::{SignedDuration, Timestamp};
-use serde::{Deserialize, Deserializer};
+use mainstay_user_files::yaml::{self, null_as_empty};
+use serde::Deserialize;
 
 use super::output::OutputDir;
 use crate::host_address::HostAddress;
@@ -22,12 +23,8 @@ pub(super) const MEMBER_COMMON_NAME: &str = "etcd-member";
 /// Maximum length of a common name in RFC 5280.
 const COMMON_NAME_LEN_MAX: usize = 64;
 
-/// Reads `null` as an empty collection, which is how many programs write one.
-fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
+/// Flags and variables by name. One without a value is not set.
+type Settings = BTreeMap<String, Option<String>>;
 
 /// The contents of [`CLUSTER_FILE`].
 #[derive(Clone, Debug, Deserialize)]
@@ -37,10 +34,11 @@ pub(super) struct ClusterSpec {
     pub(super) id: String,
     pub(super) version: String,
     ssh_user: Option<String>,
+    #[serde(deserialize_with = "null_as_empty")]
     pub(super) hosts: Vec<HostSpec>,
     pub(super) certificates: CertificateSpec,
     #[serde(default, deserialize_with = "null_as_empty")]
-    pub(super) settings: BTreeMap<String, String>,
+    pub(super) settings: Settings,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -51,7 +49,7 @@ pub(super) struct HostSpec {
     ssh: Option<String>,
     /// These take precedence over the cluster's settings.
     #[serde(default, deserialize_with = "null_as_empty")]
-    pub(super) settings: BTreeMap<String, String>,
+    pub(super) settings: Settings,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -118,7 +116,7 @@ impl ClusterSpec {
     pub(super) fn load(dir: &OutputDir) -> Result<(ClusterSpec, String)> {
         let path = dir.root().join(CLUSTER_FILE);
         let path = path.display();
-        let text = dir.read(CLUSTER_FILE)?.with_context(|| {
+        let text = dir.read_edited(CLUSTER_FILE)?.with_context(|| {
             format!(
                 "{path} does not exist. Select the cluster's directory with --dir. If it is lost, \
                  run `mainstay-operator cluster import HOST`, and for a new cluster, `cluster init`"
@@ -129,14 +127,7 @@ impl ClusterSpec {
     }
 
     pub(super) fn parse(text: &str) -> Result<ClusterSpec> {
-        // With this option, a setting without a value is an empty text.
-        let options = serde_saphyr::options! { null_as_string: true };
-        // The lines around an error may have secrets.
-        let spec: ClusterSpec =
-            serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-                let formatter = serde_saphyr::UserMessageFormatter;
-                anyhow!(error.without_snippet().render_with_formatter(&formatter))
-            })?;
+        let spec: ClusterSpec = yaml::parse(text)?;
         spec.expiry()?;
         ensure!(!spec.hosts.is_empty(), "it lists no hosts");
         let mut seen_hosts = BTreeSet::new();
@@ -187,7 +178,9 @@ impl ClusterSpec {
     }
 
     pub(super) fn expiry(&self) -> Result<Timestamp> {
-        let midnight = format!("{}T00:00:00Z", self.certificates.expire);
+        // Go's tools add the time when they save the file.
+        const MIDNIGHT: &str = "T00:00:00Z";
+        let midnight = format!("{}{MIDNIGHT}", self.certificates.expire.trim_end_matches(MIDNIGHT));
         midnight.parse().ok().context("expire must be a date such as 2030-01-31")
     }
 

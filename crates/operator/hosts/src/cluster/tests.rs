@@ -187,8 +187,8 @@ fn invalid_cluster_file_changes_nothing() {
         (setting, "data-dir: /other", "remove data-dir"),
         (setting, "wal-dir: /wal", "--wal-dir"),
         (setting, "archive-url: /backup", "archive-url"),
-        (setting, "auto-compaction-mode: revision", "duplicate"),
-        ("\nsettings:", "\nsetings:", "unknown field"),
+        (setting, "auto-compaction-mode: revision", "is repeated"),
+        ("\nsettings:", "\nsetings:", "unknown key setings"),
         ("# ssh-user: root", "ssh-user: $(id)", "not a user or host"),
         ("clients: []", "clients: [etcd-member]", "reserved"),
         ("clients: []", "clients: [../x]", "must start with"),
@@ -289,4 +289,18 @@ settings:
     for text in [text.to_owned(), text.replace("settings:", "settings: null")] {
         assert!(ClusterSpec::parse(&text).unwrap().settings.is_empty());
     }
+}
+
+#[test]
+fn cluster_file_from_windows_gives_same_settings_and_null_sets_nothing() {
+    let dir = ClusterDir::prepared("a");
+    let settings = dir.read("hosts/a/etcd.env");
+
+    let text = dir.read("cluster.yaml") + "  AWS_SESSION_TOKEN: null\n  audit-log-path: ~\n---\n";
+    let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16 = Vec::from_iter(saved.encode_utf16().flat_map(u16::to_le_bytes));
+    fs::write(dir.path("cluster.yaml"), utf16).unwrap();
+    dir.run("write-files").unwrap();
+
+    assert_eq!(dir.read("hosts/a/etcd.env"), settings);
 }

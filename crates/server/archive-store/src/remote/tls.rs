@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_certificates::{AcceptAnyServer, CaPool, ServerVerifier, read_certificates};
+use mainstay_certificates::{AcceptAnyServer, CaPool, ServerVerifier, read_trusted_certificates};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
@@ -25,7 +25,7 @@ impl TrustedCas {
 
     /// Trusts the certificates in a PEM file.
     pub(super) fn add_file(&mut self, path: &Path) -> io::Result<()> {
-        let pool = read_certificates(path)
+        let pool = read_trusted_certificates(path)
             .and_then(|certificates| CaPool::new(path, &certificates))
             .map_err(|error| {
                 io::Error::other(format!("the CA file {}: {error}", path.display()))

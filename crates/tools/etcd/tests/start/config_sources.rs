@@ -136,7 +136,7 @@ fn config_file_overrides_all_flags_and_environment_variables() {
 fn invalid_config_file_fails_startup() {
     let directory = TestDir::new();
     for (yaml, expected_error) in [
-        ("name: 010\n", "name: expected a string"),
+        ("name: m1\nwal-dir: false\n", "line 2: wal-dir: expected a string"),
         ("name: m1\nsnapshot-count: many\n", "snapshot-count: expected a whole number"),
         ("name: m1\nwatch-progress-notify-interval: 5s\n", "whole number of nanoseconds"),
         ("name: [m1\n", "error parsing the configuration file"),

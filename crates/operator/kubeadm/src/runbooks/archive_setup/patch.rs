@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use mainstay_user_files::yaml;
 use serde_json::{Value, json};
 
 use crate::kinds::{ARCHIVE_VOLUME, ARCHIVE_VOLUME_NAME};
@@ -30,9 +31,10 @@ pub(super) fn update(
 ) -> Result<()> {
     let path = host.path(DIR).join(FILE_NAME);
     let old_text = read_if_exists(&path)?;
-    let old_operations = old_text.as_deref().map(serde_saphyr::from_str::<Vec<Value>>).transpose();
+    let old_operations = old_text.as_deref().map(yaml::parse::<Option<Vec<Value>>>).transpose();
     let mut operations = old_operations
         .with_context(|| format!("{} is invalid", path.display()))?
+        .flatten()
         .unwrap_or_default();
 
     operations.retain(|operation| {
