@@ -15,7 +15,7 @@ use crate::cluster::output::OutputDir;
 use crate::cluster::protocol::{AgentResponse, HostReport};
 use crate::cluster::ssh::AgentSession;
 
-const MEMBERS: [(u64, &str); 2] = [(1, "a"), (2, "b")];
+const MEMBERS: [(u64, &str); 3] = [(1, "a"), (2, "b"), (3, "c")];
 
 #[derive(clap::Parser)]
 struct CommandLine {
