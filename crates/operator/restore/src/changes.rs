@@ -32,10 +32,7 @@ impl ChangePreview<'_> {
     /// summary, returns one line that says why.
     pub fn describe(&self, details: &str) -> String {
         match self.compare() {
-            Ok((summary, revision)) if revision < self.newest_revision => format!(
-                "Compared with revision {revision}, which lacks the last writes: {summary}\n{details}"
-            ),
-            Ok((summary, _)) => format!("Compared with the current data: {summary}\n{details}"),
+            Ok(summary) => format!("{summary}\n{details}"),
             Err(error) => format!(
                 "Warning: what the restore changes is unknown: {}.",
                 printable(format!("{error:#}").as_bytes())
@@ -43,11 +40,12 @@ impl ChangePreview<'_> {
         }
     }
 
-    /// Returns the summary, and the revision of the current data in it.
-    fn compare(&self) -> Result<(String, i64)> {
+    /// Returns the summary, which starts with what it compares.
+    fn compare(&self) -> Result<String> {
         let current = self.current.context("there is no readable current data")?;
         let restored_path = self.restored.to_owned();
         let scratch_dir = self.scratch_dir.to_owned();
+        let newest_revision = self.newest_revision;
         let progress = new_progress_bar();
         progress.set_message("Comparing with the current data");
         let thread_progress = progress.clone();
@@ -72,10 +70,21 @@ impl ChangePreview<'_> {
             };
             let summary =
                 summarize(&current_state, &open(&restored_path)?, &thread_progress).await?;
-            Ok((summary.to_brief_text(), current_state.revision))
+            let subject = describe_state(&current_state, newest_revision);
+            Ok(format!("Compared with {subject}: {}", summary.to_brief_text()))
         });
         progress.finish_and_clear();
         result
+    }
+}
+
+fn describe_state(current: &State, newest_revision: i64) -> String {
+    match &current.warning {
+        _ if current.revision < newest_revision => {
+            format!("revision {}, which lacks the last writes", current.revision)
+        }
+        Some(warning) => format!("the current data ({warning})"),
+        None => "the current data".to_owned(),
     }
 }
 

@@ -67,3 +67,28 @@ fn restore_goes_on_if_member_hangs_or_its_data_is_damaged() {
     assert!(run_ok(&mut host.restore_command()).contains(UNKNOWN_CHANGES));
     assert_eq!(host.read_value(), "saved");
 }
+
+#[test]
+fn summary_says_that_damaged_log_hides_writes() {
+    let directory = TestDirectory::new("systemd-changes-log");
+    let host = SystemdHost::with_backup(directory.path());
+    let member_dir = host.root.join("data/member");
+    host.systemctl("stop");
+    let earlier_db = fs::read(member_dir.join("snap/db")).unwrap();
+    host.systemctl("start");
+    let marker = "damaged value";
+    host.etcdctl(&["put", "first", marker]);
+    host.etcdctl(&["put", "second", "intact"]);
+    host.systemctl("stop");
+
+    // After a crash, only the log has the last writes.
+    fs::write(member_dir.join("snap/db"), earlier_db).unwrap();
+    let log_path = member_dir.join("wal/0000000000000000-0000000000000000.wal");
+    let mut log = fs::read(&log_path).unwrap();
+    let offset = log.windows(marker.len()).position(|bytes| bytes == marker.as_bytes()).unwrap();
+    log[offset..][..marker.len()].fill(b'x');
+    fs::write(&log_path, log).unwrap();
+
+    let stdout = run_ok(host.restore_command().arg("--dry-run"));
+    assert!(stdout.contains("Compared with the current data (its log is incomplete"), "{stdout}");
+}
