@@ -75,6 +75,9 @@ pub enum ClusterCommand {
     /// Writes that only the lost members had are lost. First delete the hosts that are gone from
     /// the cluster file. The survivor's data is copied and tried before any member stops.
     ///
+    /// Data that cannot be compared with the other survivors' stops the recovery. --replace HOST
+    /// leaves that host's data out, even if it is the newest.
+    ///
     /// Example: `mainstay-operator cluster recover --dry-run`
     Recover(recover::ClusterRecoverArgs),
     /// Take the cluster down, and uninstall it. Its data is set aside on each host.

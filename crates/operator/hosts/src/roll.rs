@@ -37,7 +37,8 @@ pub struct RollArgs {
     /// Stops the member and waits until it has exited. Must succeed if it is not running.
     #[arg(long, value_name = "COMMAND", required_unless_present = "unit")]
     stop: Option<String>,
-    /// Runs while the member is stopped, for example to replace its binary.
+    /// Runs while the member is stopped, for example to replace its binary. Refused during a
+    /// NOSPACE alarm, unless the member is already down.
     #[arg(long, value_name = "COMMAND")]
     swap: Option<String>,
     /// Starts the member.

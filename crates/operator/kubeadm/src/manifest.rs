@@ -145,15 +145,22 @@ pub(crate) fn with_data_path(yaml: &str, path: &str) -> Option<String> {
     Some(with_flag(&yaml, "data-dir", path))
 }
 
+/// Returns an API server's advertise address as it is written. This works even if a mistake has made
+/// the manifest invalid, which can be the reason for a restore.
+pub(crate) fn written_address(yaml: &str) -> Option<&str> {
+    let mut lines = yaml[container_range(yaml)].lines();
+    normalize_value(lines.find_map(|line| parse_flag_line(line, "advertise-address"))?)
+}
+
 /// Replaces the advertise, bind and probe addresses in an API server's manifest with `address`.
 pub(crate) fn with_address(yaml: &str, address: &str) -> String {
-    let Some(old_address) = flag_value(yaml, "advertise-address") else {
+    let Some(old_address) = written_address(yaml) else {
         return yaml.to_owned();
     };
     let address_keys = ["advertise-address", "bind-address", "host: "];
     let replace_address = |line: &str| {
         if address_keys.iter().any(|key| line.contains(key)) {
-            line.replacen(&old_address, address, 1)
+            line.replacen(old_address, address, 1)
         } else {
             line.to_owned()
         }
@@ -178,6 +185,14 @@ fn first_url(yaml: &str, flag: &str) -> Option<String> {
 /// Returns the value of the flag `--name`, if the manifest is known to set one.
 pub(crate) fn flag_value(yaml: &str, name: &str) -> Option<String> {
     find_container(yaml)?.flag(name).ok()?
+}
+
+/// Returns the host's path of the file that the flag `--name` names. The path of a file outside the
+/// host's volumes is returned as it is.
+pub(crate) fn host_file(yaml: &str, name: &str) -> Option<String> {
+    let container = find_container(yaml)?;
+    let file = container.flag(name).ok()?.filter(|file| !file.is_empty())?;
+    Some(container.resolve(Path::new(&file)).map_or(file, |path| path.display().to_string()))
 }
 
 /// Returns whether the flag `--name` is set, or occurs in a manifest that cannot be followed.
@@ -321,6 +336,26 @@ mod tests {
         for edit in edits {
             assert_eq!(edit(&yaml), add_sidecar(&edit(MANIFEST)));
         }
+    }
+
+    #[test]
+    fn address_is_found_in_invalid_manifest() {
+        let yaml = "spec:\n\t[\n    - --advertise-address=192.0.2.1 # new\n";
+        assert!(Pod::parse(yaml).is_err());
+        assert_eq!(written_address(yaml), Some("192.0.2.1"));
+    }
+
+    #[test]
+    fn file_of_flag_is_found_on_host_and_empty_flag_names_none() {
+        let yaml = "spec:
+  containers:
+  - name: etcd
+    command: [sh, -c, 'exec etcd --cert-file=/certs/a.crt --key-file=']
+    volumeMounts: [{name: certs, mountPath: /certs}]
+  volumes: [{name: certs, hostPath: {path: /srv/certs}}]
+";
+        assert_eq!(host_file(yaml, "cert-file").as_deref(), Some("/srv/certs/a.crt"));
+        assert_eq!(host_file(yaml, "key-file"), None);
     }
 
     #[test]

@@ -42,9 +42,15 @@ pub enum ArchiveCommand {
     Prune(ArchivePruneArgs),
     /// Turn the running standby of this host into a member. Stop the old cluster first.
     ///
+    /// Waits until the archive has been quiet for 20 seconds, plus one --archive-interval. Needs
+    /// --force while another timeline may have later writes.
+    ///
     /// Example: `etcdctl archive promote --data-dir /var/lib/etcd`
     Promote(ArchivePromoteArgs),
     /// Show which keys would be reverted to an earlier state; with --apply, revert them.
+    ///
+    /// Exits with 1 if a write fails, or if it skips a Kubernetes object that it cannot decode. The
+    /// writes that succeeded remain, and a second run continues with the other keys.
     ///
     /// Example: `etcdctl archive undo s3://backup/etcd --to-time -10m --prefix /jobs/`
     Undo(ArchiveUndoArgs),

@@ -115,8 +115,8 @@ pub(super) fn rejoin(
         None => create_cluster_client(host, etcd_manifest)?,
     };
     rejoin_other_hosts(host, &cluster_client, has_other_hosts, args).context(
-        "the data is restored; continue with steps 3 and 4 of the restore in \
-         docs/kubernetes/operator.md",
+        "the data is restored; continue with steps 4 to 6 in \
+         docs/guides/restore.md#with-the-operator",
     )?;
     print_line("the control plane is restored");
     Ok(())
@@ -266,9 +266,9 @@ fn stop_other_hosts(
     Ok(())
 }
 
-/// Deletes the lost Nodes and redeploys etcd and kube-apiserver (steps 3 and 4 of the restore in
-/// `docs/kubernetes/operator.md`). The controller manager and the scheduler need no redeployment,
-/// because the bumped etcd revision makes them list all objects again.
+/// Deletes the lost Nodes and redeploys etcd and kube-apiserver (steps 4 to 6 in
+/// `docs/guides/restore.md#with-the-operator`). The controller manager and the scheduler need no
+/// redeployment, because the bumped etcd revision makes them list all objects again.
 fn rejoin_other_hosts(
     host: &RunbookHost,
     cluster_client: &BlockingClusterClient,

@@ -201,7 +201,7 @@ impl EtcdctlTarget {
 
     /// Returns the paths of the server's CA, certificate and key from an etcd manifest.
     pub(super) fn tls_files_from_manifest(host: &RunbookHost, yaml: &str) -> [Option<PathBuf>; 3] {
-        TLS_FILES.map(|(_, flag)| manifest::flag_value(yaml, flag).map(|file| host.path(file)))
+        TLS_FILES.map(|(_, flag)| manifest::host_file(yaml, flag).map(|file| host.path(file)))
     }
 
     pub(super) fn check_tls_files_readable(&self) -> anyhow::Result<()> {

@@ -283,8 +283,8 @@ fn use_resources(pods: &mut StaticPods<'_>, resources: ResourceArchive) -> Resul
         if pods.layout == HostLayout::Kubeadm && pod == API_SERVER {
             // The backup may be another host's, and kubeadm writes the address into the manifest.
             let local_yaml = read_kubeadm_manifest(pods.host, pod, true)?;
-            if let Some(address) = manifest::flag_value(&local_yaml, "advertise-address") {
-                yaml = manifest::with_address(&yaml, &address);
+            if let Some(address) = manifest::written_address(&local_yaml) {
+                yaml = manifest::with_address(&yaml, address);
             }
         }
         pods.manifests.insert(pod, yaml);
