@@ -1,7 +1,7 @@
 //! Walks two states in the order of their keys.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use mainstay_kube_objects::StoredObject;
 use mainstay_proto::etcdserverpb::RangeRequest;
 
-use crate::consequences::Consequence;
+use crate::consequences::{Consequence, RelatedObjects};
 use crate::state::{Entry, State};
 use crate::{ConsequenceKind, Difference, Summary};
 
@@ -65,20 +65,48 @@ pub async fn compare(
         let restored_value = restored_entry.map(|entry| restored.load_value(&entry)).transpose()?;
         let mut difference =
             Difference::new(&key, current_value.as_deref(), restored_value.as_deref());
-        for consequence in &mut difference.consequences {
-            let is_lost = consequence.kind == ConsequenceKind::StorageDisappears;
-            add_reclaim_policy(consequence, if is_lost { current } else { restored }).await?;
+        for consequence in std::mem::take(&mut difference.consequences) {
+            difference.consequences.extend(look_up_related(consequence, current, restored).await?);
         }
         visit(difference);
     }
 }
 
-/// Adds to the consequence for a claim the reclaim policy of its volume, which is another object.
-async fn add_reclaim_policy(consequence: &mut Consequence, state: &State) -> Result<()> {
-    let Some(volume_key) = consequence.volume_key.take() else { return Ok(()) };
-    let volume = state.get(volume_key.as_bytes()).await?;
-    consequence.set_reclaim_policy(volume.as_deref().and_then(StoredObject::parse).as_ref());
-    Ok(())
+/// Completes a consequence that depends on other objects. Returns `None` if they prevent it.
+async fn look_up_related(
+    mut consequence: Consequence,
+    current: &State,
+    restored: &State,
+) -> Result<Option<Consequence>> {
+    match consequence.related_objects.take() {
+        Some(RelatedObjects::Volume(key)) => {
+            let is_lost = consequence.kind == ConsequenceKind::StorageDisappears;
+            let state = if is_lost { current } else { restored };
+            let volume = state.get(key.as_bytes()).await?;
+            consequence
+                .set_reclaim_policy(volume.as_deref().and_then(StoredObject::parse).as_ref());
+        }
+        Some(RelatedObjects::JobPods(prefix)) => {
+            let restored_pods = list_keys(restored, &prefix).await?;
+            let current_pods = list_keys(current, &prefix).await?;
+            if !restored_pods.is_empty() && restored_pods.is_subset(&current_pods) {
+                return Ok(None);
+            }
+        }
+        None => {}
+    }
+    Ok(Some(consequence))
+}
+
+async fn list_keys(state: &State, prefix: &str) -> Result<BTreeSet<Vec<u8>>> {
+    let (key, range_end) = mainstay_insight::prefix_range(prefix.as_bytes());
+    let mut scan = Scan::new(state, &RangeRequest { key, range_end, ..Default::default() });
+    let mut keys = BTreeSet::new();
+    while let Some(entry) = scan.peek().await? {
+        keys.insert(entry.key.to_vec());
+        scan.entries.pop_front();
+    }
+    Ok(keys)
 }
 
 /// The entries of a range that have not been compared yet.

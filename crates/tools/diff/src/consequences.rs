@@ -6,6 +6,8 @@ use mainstay_kube_objects::{ObjectKey, StoredObject, printable};
 use serde_json::{Value, json};
 
 const RECLAIM_POLICY_FIELD: &str = "spec.persistentVolumeReclaimPolicy";
+/// The API server cuts the prefix of a generated name to this length.
+const GENERATED_NAME_PREFIX_BYTES_MAX: usize = 58;
 
 /// The kinds of consequences, in the order in which a summary names them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,8 +65,17 @@ pub struct Consequence {
     pub subject: String,
     /// The particulars, such as `replicas 5 → 2`. May be empty.
     pub detail: String,
-    /// The key of a claim's volume, until its reclaim policy has been looked up.
-    pub(crate) volume_key: Option<String>,
+    /// The other objects on which it depends, until they have been looked up.
+    pub(crate) related_objects: Option<RelatedObjects>,
+}
+
+/// Objects that decide a consequence for another one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RelatedObjects {
+    /// The key of a claim's volume, which has the reclaim policy.
+    Volume(String),
+    /// The prefix of the keys of a Job's pods. The Job runs again only if one has been deleted.
+    JobPods(String),
 }
 
 impl Consequence {
@@ -194,7 +205,7 @@ impl<'a> ObjectVersions<'a> {
             kind,
             subject: printable(subject.trim_start().as_bytes()),
             detail: printable(detail.as_bytes()),
-            volume_key: None,
+            related_objects: None,
         }
     }
 }
@@ -259,7 +270,8 @@ fn check_storage(object: &ObjectVersions<'_>, consequences: &mut Vec<Consequence
                 Some("") => consequence.detail = "not bound".to_owned(),
                 Some(name) => {
                     let etcd_prefix = &object.key.etcd_prefix;
-                    consequence.volume_key = Some(format!("{etcd_prefix}persistentvolumes/{name}"));
+                    let volume_key = format!("{etcd_prefix}persistentvolumes/{name}");
+                    consequence.related_objects = Some(RelatedObjects::Volume(volume_key));
                 }
                 None => consequence.set_reclaim_policy(None),
             },
@@ -305,7 +317,31 @@ fn check_job(job: &ObjectVersions<'_>) -> Option<Option<Consequence>> {
     };
     let is_suspended = job.restored.field("spec.suspend")? == true;
     let detail = if is_suspended { format!("{fate}; once it is resumed") } else { fate.to_owned() };
-    Some(Some(job.consequence(ConsequenceKind::JobRunsAgain, "", &detail)))
+    let mut consequence = job.consequence(ConsequenceKind::JobRunsAgain, "", &detail);
+
+    // A kubelet does not start a finished pod again. It reports the pod's end once more.
+    if !job.returns()? && had_started_last_pods(job)? {
+        let ObjectKey { etcd_prefix, namespace, name, .. } = job.key;
+        let namespace = namespace.as_deref().unwrap_or_default();
+        let mut pod_prefix = format!("{name}-");
+        pod_prefix.truncate(pod_prefix.floor_char_boundary(GENERATED_NAME_PREFIX_BYTES_MAX));
+        let prefix = format!("{etcd_prefix}pods/{namespace}/{pod_prefix}");
+        consequence.related_objects = Some(RelatedObjects::JobPods(prefix));
+    }
+    Some(Some(consequence))
+}
+
+/// Returns whether all pods that a finished Job has needed were running or done in the restored
+/// state.
+fn had_started_last_pods(job: &ObjectVersions<'_>) -> Option<bool> {
+    let count = |version: Version<'_>, paths: &[&str]| {
+        let read_number = |path: &&str| Some(version.field(path)?.as_u64().unwrap_or_default());
+        paths.iter().map(read_number).try_fold(0, |sum: u64, number| sum.checked_add(number?))
+    };
+    let started_count =
+        count(job.restored, &["status.succeeded", "status.failed", "status.ready"])?;
+    let final_count = count(job.current, &["status.succeeded", "status.failed"])?;
+    Some(final_count > 0 && started_count >= final_count)
 }
 
 /// A CronJob that has forgotten a run takes it for a missed one, and starts the latest of those.

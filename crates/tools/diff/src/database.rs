@@ -81,27 +81,25 @@ impl DatabaseState {
         progress.inc_length(size);
         let mut unread_bytes = size;
         let mut rows = BTreeMap::new();
-        let mut cursor = reader.cursor(Bucket::Key.name())?;
-        let mut next_row = cursor.first()?;
-        while let Some((row_key, row_value)) = next_row {
-            let (row_revision, is_deletion) = decode_revision(&row_key).context(DAMAGED_ROW)?;
+        reader.try_for_each_row(Bucket::Key.name(), |row_key, row_value| {
+            let row_bytes = unread_bytes.min(row_value.len() as u64);
+            unread_bytes -= row_bytes;
+            progress.inc(row_bytes);
+
+            let (row_revision, is_deletion) = decode_revision(row_key).context(DAMAGED_ROW)?;
             if row_revision.main > revision {
-                break;
+                return anyhow::Ok(());
             }
 
-            let kv = KeyValueRef::decode(&row_value).context(DAMAGED_ROW)?;
+            let kv = KeyValueRef::decode(row_value).context(DAMAGED_ROW)?;
             // The row with which a restore raises the revision has no key.
             if is_deletion || kv.key.is_empty() {
                 rows.remove(kv.key);
             } else {
                 rows.insert(kv.key.into(), (row_revision, Fingerprint::new(kv.value, kv.lease)));
             }
-
-            let row_bytes = unread_bytes.min(row_value.len() as u64);
-            unread_bytes -= row_bytes;
-            progress.inc(row_bytes);
-            next_row = cursor.next()?;
-        }
+            Ok(())
+        })??;
         progress.inc(unread_bytes);
 
         let source = Source::Database(DatabaseState { reader, rows });

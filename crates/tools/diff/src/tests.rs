@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::consequences::RelatedObjects;
 
 const ENCRYPTED: &[u8] = b"k8s:enc:aescbc:v1:key1:\x01\x02";
 
@@ -59,6 +60,26 @@ fn job_runs_again_only_if_restored_state_has_it_unfinished() {
     }
     assert_notes("jobs/n/j", &Value::Null, &running, &["job runs again: deleted since"]);
     assert_notes("jobs/n/j", &running, &json!({}), &[]);
+}
+
+#[test]
+fn job_that_had_started_its_last_pods_depends_on_them() {
+    let find_related = |name: &str, succeeded: u32, failed: u32, restored_status: Value| {
+        let conditions = json!([{ "type": "Complete", "status": "True" }]);
+        let status = json!({ "conditions": conditions, "succeeded": succeeded, "failed": failed });
+        let restored = json!({ "status": restored_status });
+        let difference =
+            classify(&format!("jobs/n/{name}"), &json!({ "status": status }), &restored);
+        difference.consequences[0].related_objects.clone()
+    };
+    let pods = |prefix: &str| Some(RelatedObjects::JobPods(format!("/registry/pods/n/{prefix}")));
+
+    assert_eq!(find_related("j", 1, 0, json!({ "ready": 1 })), pods("j-"));
+    assert_eq!(find_related("j", 3, 0, json!({ "ready": 1, "succeeded": 2 })), pods("j-"));
+    assert_eq!(find_related(&"j".repeat(63), 1, 0, json!({ "ready": 1 })), pods(&"j".repeat(58)));
+    assert_eq!(find_related("j", 1, 0, json!({ "active": 1, "ready": 0 })), None);
+    assert_eq!(find_related("j", 2, 0, json!({ "ready": 1 })), None);
+    assert_eq!(find_related("j", 1, 1, json!({ "ready": 1 })), None);
 }
 
 #[test]

@@ -15,6 +15,7 @@ mod encryption;
 mod faults;
 mod fixture;
 mod insight;
+mod prediction;
 mod recovery;
 mod rollout;
 mod single_host;
@@ -74,6 +75,16 @@ fn objects_of_kubernetes_decode_to_same_json_as_api_server_returns() {
 
     fixture.run_scenario("1 installation", rollout::install_operator);
     fixture.run_scenario("31 every object is decoded", insight::compare_decoded_objects);
+    fixture.finish();
+}
+
+#[test]
+#[ignore = "needs one kubeadm host for several minutes; run .ci/test operator"]
+fn summary_of_restore_predicts_what_kubernetes_does() {
+    let mut fixture =
+        OperatorFixture::start_with(1, &InitialEtcd::Mainstay, OperatorMode::Undisturbed);
+
+    fixture.run_scenario("40 predicted restore", prediction::restore_after_changes);
     fixture.finish();
 }
 
