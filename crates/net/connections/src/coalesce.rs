@@ -94,6 +94,14 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> WriteBuffer<IO> {
         Poll::Ready(Ok(()))
     }
 
+    fn append(&mut self, bytes: &[u8]) {
+        // A long response fills the buffer again and again, and each doubling would copy it.
+        if self.buffer.len() + bytes.len() > CONNECTION_WRITE_BUFFER_BYTES_MAX / 8 {
+            self.buffer.reserve_exact(CONNECTION_WRITE_BUFFER_BYTES_MAX - self.buffer.len());
+        }
+        self.buffer.extend_from_slice(bytes);
+    }
+
     /// Returns `Ready` once the buffer has free space, writing it out first if it is full.
     fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.buffer.len() < CONNECTION_WRITE_BUFFER_BYTES_MAX {
@@ -136,7 +144,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<IO> {
             // still accounts for it.
             let chunk =
                 &buf[..buf.len().min(CONNECTION_WRITE_BUFFER_BYTES_MAX - inner.buffer.len())];
-            inner.buffer.extend_from_slice(chunk);
+            inner.append(chunk);
             accepted_len += chunk.len();
         }
         Poll::Ready(Ok(accepted_len))
