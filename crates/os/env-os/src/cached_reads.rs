@@ -17,7 +17,7 @@ use rustix::io::{Errno, ReadWriteFlags, preadv2};
 /// An offset that no file reaches.
 const UNREACHED_OFFSET: u64 = 1 << 62;
 /// Counting the cached pages in a gap of this size takes about as long as a system call.
-const COUNTED_GAP_BYTES_MAX: u64 = 512 << 10;
+const COUNTED_GAP_BYTES_MAX: u64 = 128 << 10;
 
 thread_local! {
     static MAY_WAIT: Cell<bool> = const { Cell::new(true) };
