@@ -11,6 +11,7 @@ compile_error!(
 );
 
 pub mod base64;
+mod checksum;
 mod data_dir;
 mod duration;
 pub mod gojson;
@@ -26,6 +27,7 @@ mod tls_version;
 pub mod url;
 mod version;
 
+pub use checksum::{crc32c, crc32c_append};
 pub use data_dir::DataDir;
 pub use duration::format_duration;
 pub use ids::{ClusterId, Index, LeaseId, MemberId, Term};

@@ -22,6 +22,7 @@ use clap::Parser as _;
 use crate::measure::figures::Figures;
 use crate::measure::report::print_line;
 use crate::options::{BenchCommand, ReportArgs};
+use mainstay_types::crc32c;
 use results::{Provenance, SectionResult};
 use sections::{SECTIONS, Section};
 
@@ -89,7 +90,7 @@ fn prepare_results_dir(args: &ReportArgs) -> anyhow::Result<PathBuf> {
             "{} is a debug build; {remedy}",
             path.display()
         );
-        name.push_str(&format!("-{:08x}", crc32c::crc32c(&binary)));
+        name.push_str(&format!("-{:08x}", crc32c(&binary)));
     }
     ensure!(args.smoke || !cfg!(debug_assertions), "bench is a debug build; {remedy}");
 

@@ -5,7 +5,7 @@ use mainstay_apply::StateMachine;
 use mainstay_backend::{BackendError, Bucket};
 use mainstay_mvcc::MvccError;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::Revision;
+use mainstay_types::{Revision, crc32c, crc32c_append};
 
 /// Number of historical revisions to read in addition to the current one.
 const OLD_REVISIONS: i64 = 6;
@@ -42,8 +42,8 @@ struct Digest(u32);
 
 impl Digest {
     fn add(&mut self, bytes: &[u8]) {
-        self.0 = crc32c::crc32c_append(self.0, &(bytes.len() as u64).to_le_bytes());
-        self.0 = crc32c::crc32c_append(self.0, bytes);
+        self.0 = crc32c_append(self.0, &(bytes.len() as u64).to_le_bytes());
+        self.0 = crc32c_append(self.0, bytes);
     }
 
     fn add_i64(&mut self, value: i64) {
@@ -105,7 +105,7 @@ pub fn read_responses(state_machine: &StateMachine) -> Result<ResponseDigests, S
     }
     digests.add("changes", history_digest.value());
 
-    digests.add("members", u64::from(crc32c::crc32c(&state_machine.snapshot_v2_json())));
+    digests.add("members", u64::from(crc32c(&state_machine.snapshot_v2_json())));
     digests.add("leases", digest_leases(state_machine));
     for bucket in [
         Bucket::Lease,

@@ -10,6 +10,7 @@ use anyhow::bail;
 use mainstay_env_sim::SimDisk;
 use mainstay_testing::http::TestHttpClient;
 use mainstay_testing::{EtcdProcess, EtcdWaitError};
+use mainstay_types::crc32c;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -155,7 +156,7 @@ fn digest_response(response: &Value) -> u64 {
     if let Some(fields) = response.as_object_mut() {
         fields.remove("header");
     }
-    u64::from(crc32c::crc32c(response.to_string().as_bytes()))
+    u64::from(crc32c(response.to_string().as_bytes()))
 }
 
 fn post_json(port: u16, path: &str, body: &Value) -> anyhow::Result<Value> {

@@ -25,7 +25,7 @@ use mainstay_env::{Disk, File, OpenMode};
 use mainstay_lease::LeaseTable;
 use mainstay_mvcc::{IndexDecoder, KeyIndex, StoreLoader};
 use mainstay_types::limits::REVISION_MAX;
-use mainstay_types::{Index, LeaseId, Revision};
+use mainstay_types::{Index, LeaseId, Revision, crc32c, crc32c_append};
 
 use crate::load::{LoadProgress, StateLoadError};
 use crate::state_machine::{StateMachine, StateMachineOptions};
@@ -141,7 +141,7 @@ impl IndexCheckpointHeader {
 /// Returns the checksum of the first row of `revision`, or 0 if it is missing or a tombstone.
 fn first_row_checksum(backend: &Backend, revision: i64) -> Result<u32, BackendError> {
     let mut rows = backend.snapshot().rows(Revision::new(revision, 0), revision)?;
-    Ok(rows.next()?.filter(|row| !row.tombstone).map_or(0, |row| crc32c::crc32c(&row.value)))
+    Ok(rows.next()?.filter(|row| !row.tombstone).map_or(0, |row| crc32c(&row.value)))
 }
 
 /// An index checkpoint in memory. It shares its data with the state machine and does not pin any
@@ -180,7 +180,7 @@ impl IndexCheckpoint {
         let mut checksum = 0;
         let mut frame = Vec::new();
         let mut write_block = |kind: u8, content: &[u8]| {
-            checksum = crc32c::crc32c_append(crc32c::crc32c_append(checksum, &[kind]), content);
+            checksum = crc32c_append(crc32c_append(checksum, &[kind]), content);
             frame.clear();
             frame.put_u32_le(
                 u32::try_from(1 + content.len()).expect("a key is shorter than a request"),
@@ -305,7 +305,7 @@ impl BlockReader {
 
         self.body.resize(body_len as usize, 0);
         self.file.read_exact_at(body_offset, &mut self.body)?;
-        self.checksum = crc32c::crc32c_append(self.checksum, &self.body);
+        self.checksum = crc32c_append(self.checksum, &self.body);
         if self.checksum != expected_checksum {
             return Err(self.damaged_block_error());
         }
@@ -373,7 +373,7 @@ mod tests {
         body.put_bytes(1, 36);
         let mut file = Vec::new();
         file.put_u32_le(body.len() as u32);
-        file.put_u32_le(crc32c::crc32c(&body));
+        file.put_u32_le(crc32c(&body));
         file.put_slice(&body);
         let disk = SimDisk::new(1);
         disk.install("/index", &file);

@@ -5,6 +5,7 @@ use std::path::Path;
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_bolt::BoltReader;
 use mainstay_env::Disk;
+use mainstay_types::crc32c_append;
 
 use crate::error::{IoContext, SnapshotFileError};
 use crate::validate_rows::{KeyRowValidator, check_non_key_buckets, check_required_buckets};
@@ -51,11 +52,11 @@ pub fn read_status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, Snaps
     let mut counter = RowCounter::default();
     let mut validator = KeyRowValidator::default();
     for name in reader.buckets()? {
-        counter.hash = crc32c::crc32c_append(counter.hash, &name);
+        counter.hash = crc32c_append(counter.hash, &name);
         let is_key_bucket = name == Bucket::Key.name();
         reader.try_for_each_row(&name, |key, value| {
-            counter.hash = crc32c::crc32c_append(counter.hash, key);
-            counter.hash = crc32c::crc32c_append(counter.hash, value);
+            counter.hash = crc32c_append(counter.hash, key);
+            counter.hash = crc32c_append(counter.hash, value);
             if !is_key_bucket {
                 return Ok(());
             }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
+use mainstay_types::crc32c_append;
 
 use crate::batch::{BucketOps, KeyChange, KeyOp};
 use crate::checksum_file::{
@@ -648,7 +649,7 @@ fn extend_commit_hash(previous_hash: u64, runs: &[PageRunChecksums]) -> u64 {
     let tx_crc = runs
         .iter()
         .flat_map(|run| &run.checksums)
-        .fold(0, |crc, checksum| crc32c::crc32c_append(crc, &checksum.to_le_bytes()));
+        .fold(0, |crc, checksum| crc32c_append(crc, &checksum.to_le_bytes()));
     (previous_hash.rotate_left(33) ^ (u64::from(tx_crc) << 1)) | 1
 }
 

@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use mainstay_env::{Disk, File, OpenMode};
+use mainstay_types::{crc32c, crc32c_append};
 
 use crate::checksums::{NO_CHECKSUM, PageChecksums};
 use crate::error::{Error, Result};
@@ -71,7 +72,7 @@ impl ChecksumLocation {
         file.read_exact_at(0, &mut bytes).ok()?;
 
         let (fields, mut checksum) = bytes.split_at(HEADER_BYTES - 4);
-        if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != checksum.get_u32_le() {
+        if !fields.starts_with(MAGIC) || crc32c(fields) != checksum.get_u32_le() {
             return None;
         }
 
@@ -122,7 +123,7 @@ impl Lineage {
     /// Derives a new lineage from a hash of the db's content. `seed` is mixed in because all empty
     /// dbs have the same content.
     pub(crate) fn from_db_state(meta: &BoltMeta, checksums: &PageChecksums, seed: u64) -> Lineage {
-        let append_page = |crc, id| crc32c::crc32c_append(crc, &checksums.get(id).to_le_bytes());
+        let append_page = |crc, id| crc32c_append(crc, &checksums.get(id).to_le_bytes());
         let content_crc = (0..meta.high_water).fold(0, append_page);
         Lineage(seed ^ meta.checksum() ^ u64::from(content_crc))
     }
@@ -197,7 +198,7 @@ impl ChecksumRecord {
     fn into_frame(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + self.body.len());
         bytes.put_u32_le(u32::try_from(self.body.len()).expect("bounded by the table"));
-        bytes.put_u32_le(crc32c::crc32c(&self.body));
+        bytes.put_u32_le(crc32c(&self.body));
         bytes.extend_from_slice(&self.body);
         bytes
     }
@@ -348,7 +349,7 @@ fn encode_header(location: &ChecksumLocation, page_size: usize) -> Vec<u8> {
     bytes.put_u32_le(page_size as u32);
     bytes.put_u64_le(location.cluster_id);
     bytes.put_u64_le(location.member_id);
-    let checksum = crc32c::crc32c(&bytes);
+    let checksum = crc32c(&bytes);
     bytes.put_u32_le(checksum);
     bytes
 }
@@ -377,7 +378,7 @@ fn check_header(
     }
 
     let (fields, mut checksum) = header.split_at(HEADER_BYTES - 4);
-    if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != checksum.get_u32_le() {
+    if !fields.starts_with(MAGIC) || crc32c(fields) != checksum.get_u32_le() {
         return Err(HeaderError::Damaged);
     }
     Err(HeaderError::Incompatible)
@@ -460,7 +461,7 @@ fn split_first_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let body_len = frame_header.get_u32_le() as usize;
     let checksum = frame_header.get_u32_le();
     let (body, tail) = tail.split_at_checked(body_len)?;
-    (body.len() >= IDENTITY_BYTES && crc32c::crc32c(body) == checksum).then_some((body, tail))
+    (body.len() >= IDENTITY_BYTES && crc32c(body) == checksum).then_some((body, tail))
 }
 
 /// Stores a record's checksums in the table. Returns `None` when the record is malformed.

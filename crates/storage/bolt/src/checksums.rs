@@ -14,6 +14,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use mainstay_types::{crc32c, crc32c_append};
+
 /// The entry of a page without a known checksum.
 pub(crate) const NO_CHECKSUM: u32 = 0;
 
@@ -25,7 +27,7 @@ const CHUNK_COUNT: usize = 32;
 /// Returns the checksum of a page, never [`NO_CHECKSUM`]. The page id is included, so that a page
 /// written to the wrong place is detected.
 pub(crate) fn page_checksum(id: u64, page: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&id.to_le_bytes()), page).max(1)
+    crc32c_append(crc32c(&id.to_le_bytes()), page).max(1)
 }
 
 /// Lock-free table of checksums by page id.

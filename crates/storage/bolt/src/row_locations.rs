@@ -4,9 +4,11 @@
 //! checksums. With both in memory, a lookup reads and verifies just its row. Locations are derived
 //! from a verified leaf, and are dropped when its pages become free.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use foldhash::fast::FixedState;
+use indexmap::IndexMap;
+use mainstay_types::{crc32c, crc32c_append};
 use parking_lot::RwLock;
 
 use crate::page::{Page, PageView};
@@ -15,8 +17,8 @@ use crate::page::{Page, PageView};
 const SHARD_COUNT: usize = 16;
 /// The default for [`Bolt::limit_row_locations`](crate::Bolt::limit_row_locations).
 const DEFAULT_BYTES_MAX: usize = 4 << 20;
-/// Memory for a leaf's entry in its shard, and for the rounding of its allocation.
-const LEAF_OVERHEAD_BYTES: usize = 64;
+/// Memory for a leaf's entry in a table that is half full, and for the rounding of its allocation.
+const LEAF_OVERHEAD_BYTES: usize = 96;
 
 /// The place of a row's key and value within its leaf.
 #[derive(Clone, Copy)]
@@ -38,7 +40,7 @@ impl RowLocation {
         let start = value_range.start - key.len();
         let row = &leaf.bytes()[start..value_range.end];
         Some(RowLocation {
-            key_hash: crc32c::crc32c(key),
+            key_hash: crc32c(key),
             start: start.try_into().ok()?,
             len: row.len().try_into().ok()?,
             checksum: row_checksum(key, row),
@@ -47,7 +49,7 @@ impl RowLocation {
 
     /// Returns the only row of a leaf that may have this key, or the first of several.
     pub(crate) fn find(locations: &[RowLocation], key: &[u8]) -> Option<RowLocation> {
-        let key_hash = crc32c::crc32c(key);
+        let key_hash = crc32c(key);
         locations.iter().find(|location| location.key_hash == key_hash).copied()
     }
 
@@ -59,7 +61,7 @@ impl RowLocation {
 
 /// Includes the key's length, so that no other split of the row into key and value matches.
 fn row_checksum(key: &[u8], row: &[u8]) -> u32 {
-    crc32c::crc32c_append(key.len() as u32, row)
+    crc32c_append(key.len() as u32, row)
 }
 
 /// The locations of rows, by the page id of their leaf.
@@ -70,7 +72,7 @@ pub(crate) struct RowLocations {
 
 #[derive(Default)]
 struct Shard {
-    leaves: BTreeMap<u64, Box<[RowLocation]>>,
+    leaves: IndexMap<u64, Box<[RowLocation]>, FixedState>,
     memory_bytes: usize,
 }
 
@@ -80,7 +82,7 @@ fn leaf_memory_bytes(row_count: usize) -> usize {
 
 impl Shard {
     fn remove(&mut self, id: u64) {
-        if let Some(locations) = self.leaves.remove(&id) {
+        if let Some(locations) = self.leaves.swap_remove(&id) {
             self.memory_bytes -= leaf_memory_bytes(locations.len());
         }
     }
@@ -123,10 +125,11 @@ impl RowLocations {
         let mut shard = self.shard(leaf.id).write();
         shard.remove(leaf.id);
         shard.memory_bytes += leaf_memory_bytes(locations.len());
-        // Lists repeat in cycles, so the least recently used leaf would be the next one needed. A
-        // neighbor in the file is as good as a random choice, and needs no bookkeeping.
+        // Lists repeat in cycles, so the least recently used leaf would be the next one needed. An
+        // arbitrary one is better, and needs no bookkeeping.
         while shard.memory_bytes > shard_bytes_max
-            && let Some((&id, _)) = shard.leaves.range(leaf.id..).chain(&shard.leaves).next()
+            && let Some(position) = (leaf.id as usize).checked_rem(shard.leaves.len())
+            && let Some((&id, _)) = shard.leaves.get_index(position)
         {
             shard.remove(id);
         }

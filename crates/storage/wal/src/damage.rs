@@ -39,6 +39,7 @@ use crate::record::{
 };
 use crate::zeros::used_len;
 use mainstay_raft::HardState;
+use mainstay_types::crc32c_append;
 
 /// Size of the smallest unit that a disk writes atomically, in bytes.
 pub(crate) const SECTOR_BYTES: usize = 512;
@@ -295,7 +296,7 @@ impl InvalidRecord<'_> {
                 format!("{} and a record of {} bytes", length.record_len, record.len),
             ),
             (_, Some(record)) => {
-                let computed_crc = crc32c::crc32c_append(self.crc, record.data);
+                let computed_crc = crc32c_append(self.crc, record.data);
                 return RecordDiagnosis::Corrupt {
                     offset,
                     expected: format!("a record with crc {:#010x}", record.crc),
@@ -407,7 +408,7 @@ impl InvalidRecord<'_> {
             return None;
         }
 
-        let computed_crc = crc32c::crc32c_append(self.crc, record.data);
+        let computed_crc = crc32c_append(self.crc, record.data);
         let (bytes_from_end, bit) =
             find_flipped_data_bit(computed_crc ^ record.crc, record.data.len())?;
         let last_byte_offset = self.offset + LENGTH_BYTES + record.len - 1;
@@ -549,12 +550,12 @@ mod tests {
     #[test]
     fn crc_difference_locates_every_flipped_data_bit() {
         let data = b"some bytes of which one has a flipped bit";
-        let crc = crc32c::crc32c_append(77, data);
+        let crc = crc32c_append(77, data);
         for offset in 0..data.len() {
             for bit in 0..8 {
                 let mut damaged_data = data.to_vec();
                 damaged_data[offset] ^= 1 << bit;
-                let difference = crc32c::crc32c_append(77, &damaged_data) ^ crc;
+                let difference = crc32c_append(77, &damaged_data) ^ crc;
                 let location = find_flipped_data_bit(difference, data.len());
                 assert_eq!(location, Some((data.len() - 1 - offset, bit)));
             }

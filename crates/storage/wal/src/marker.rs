@@ -7,7 +7,7 @@ use std::num::ParseIntError;
 use std::path::Path;
 
 use mainstay_env::{Disk, OpenMode};
-use mainstay_types::Term;
+use mainstay_types::{Term, crc32c};
 use serde_json::{Value, json};
 
 use crate::WalMetadata;
@@ -95,7 +95,7 @@ pub fn write_json_line(disk: &dyn Disk, path: &Path, format: &str, json: &str) -
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     disk.create_dir_all(directory)?;
 
-    let line = format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
+    let line = format!("{format} {:08x} {json}\n", crc32c(json.as_bytes()));
     let temp_path = path.with_extension("tmp");
     if disk.metadata(&temp_path)?.is_some() {
         disk.remove_file(&temp_path)?;
@@ -144,7 +144,7 @@ fn parse_checksummed_line(bytes: &[u8], expected_format: &str) -> Result<String,
     }
 
     let stored_crc = crc_hex.and_then(|crc_hex| u32::from_str_radix(crc_hex, 16).ok());
-    let computed_crc = crc32c::crc32c(json.as_bytes());
+    let computed_crc = crc32c(json.as_bytes());
     if stored_crc != Some(computed_crc) {
         return Err(MarkerError::Crc {
             computed: computed_crc,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use mainstay_proto::{Message, etcdserverpb, walpb};
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState};
 use mainstay_types::limits::WAL_RECORD_BYTES_MAX;
-use mainstay_types::{ClusterId, Index, MemberId, Term};
+use mainstay_types::{ClusterId, Index, MemberId, Term, crc32c_append};
 
 use crate::convert;
 
@@ -198,7 +198,7 @@ impl<'a> Record<'a> {
         if self.kind == WalRecordKind::Crc {
             self.crc
         } else {
-            crc32c::crc32c_append(previous_crc, self.data)
+            crc32c_append(previous_crc, self.data)
         }
     }
 }
@@ -476,7 +476,7 @@ impl RecordEncoder {
     /// Encodes a frame whose data is `fields` followed by `payload`. Passing them separately
     /// avoids an extra copy of an entry's payload.
     fn encode_frame(&mut self, kind: u64, fields: &[u8], payload: &[u8]) {
-        self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, fields), payload);
+        self.crc = crc32c_append(crc32c_append(self.crc, fields), payload);
 
         let mut header = FieldBuffer::new();
         header.push_field(TAG_KIND, kind);

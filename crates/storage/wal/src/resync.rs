@@ -10,7 +10,7 @@
 //! lost. The caller needs other evidence to rule out that case. The search never looks inside a
 //! record whose header is intact.
 
-use mainstay_types::Index;
+use mainstay_types::{Index, crc32c_append};
 
 use crate::damage::{InvalidRecord, parse_frame};
 use crate::record::{LENGTH_BYTES, LengthField, Record, WalRecordContent, WalRecordKind};
@@ -64,7 +64,7 @@ fn resync_after_one_record(bytes: &[u8], offset: usize, previous_crc: u32) -> Op
             .filter(|record| record.len as u64 == length.record_len);
 
         let stored_crc = record.map(|record| record.crc).or_else(|| Record::stored_crc(body));
-        let computed_crc = record.map(|record| crc32c::crc32c_append(previous_crc, record.data));
+        let computed_crc = record.map(|record| crc32c_append(previous_crc, record.data));
         let verifies_next_record = |crc: &u32| {
             parse_frame(bytes, end).is_some_and(|(record, _)| record.has_valid_crc(*crc))
         };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mainstay_env::{Disk, OpenMode};
 use mainstay_proto::{Message, raftpb, snappb};
 use mainstay_raft::Snapshot;
-use mainstay_types::{DataDir, Index, Term};
+use mainstay_types::{DataDir, Index, Term, crc32c};
 
 use crate::convert;
 use crate::error::{IoContext, WalError};
@@ -62,7 +62,7 @@ pub fn save(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf,
     }
 
     let data = convert::snapshot_to_pb(snapshot).encode_to_vec();
-    let crc = crc32c::crc32c(&data);
+    let crc = crc32c(&data);
     let envelope = snappb::Snapshot { crc: Some(crc), data: Some(data.into()) };
     let name = SnapName { term: snapshot.term, index: snapshot.index };
     write_atomically(disk, dir, &name.to_string(), &envelope.encode_to_vec())
@@ -145,7 +145,7 @@ pub fn load(disk: &dyn Disk, dir: &Path, name: SnapName) -> Result<Snapshot, Wal
     let (Some(crc @ 1..), Some(data)) = (envelope.crc, envelope.data) else {
         return Err(corruption_error("a crc and data", "one of them missing".into()));
     };
-    let computed_crc = crc32c::crc32c(&data);
+    let computed_crc = crc32c(&data);
     if computed_crc != crc {
         return Err(corruption_error(
             &format!("data with crc {crc:#010x}"),

@@ -19,7 +19,7 @@ use mainstay_membership::{Member, Membership};
 use mainstay_mvcc::MvccError;
 use mainstay_raft::{ConfState, Entry, Message, StepError};
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
-use mainstay_types::{Index, MemberId, Term};
+use mainstay_types::{Index, MemberId, Term, crc32c, crc32c_append};
 use mainstay_watch::{HistoryChunk, HistoryError};
 use parking_lot::Mutex;
 
@@ -307,16 +307,16 @@ pub(crate) fn state_digest(state_machine: &StateMachine) -> Result<u64, MvccErro
     let view = state_machine.view();
     let kv_hash = view.hash_kv(0)?;
 
-    let mut checksum = crc32c::crc32c(&state_machine.snapshot_v2_json());
+    let mut checksum = crc32c(&state_machine.snapshot_v2_json());
     for lease in state_machine.leases().leases() {
-        checksum = crc32c::crc32c_append(checksum, &lease.id.0.to_le_bytes());
-        checksum = crc32c::crc32c_append(checksum, &lease.ttl.to_le_bytes());
+        checksum = crc32c_append(checksum, &lease.id.0.to_le_bytes());
+        checksum = crc32c_append(checksum, &lease.ttl.to_le_bytes());
         for key in state_machine.leases().keys(lease.id) {
-            checksum = crc32c::crc32c_append(checksum, key);
+            checksum = crc32c_append(checksum, key);
         }
     }
     for value in [kv_hash.revision, kv_hash.compact_revision, view.len() as i64] {
-        checksum = crc32c::crc32c_append(checksum, &value.to_le_bytes());
+        checksum = crc32c_append(checksum, &value.to_le_bytes());
     }
 
     Ok(u64::from(kv_hash.hash) << 32 | u64::from(checksum))

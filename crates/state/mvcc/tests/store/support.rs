@@ -7,7 +7,7 @@ use mainstay_backend::{Backend, BackendOptions, Batch};
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 use mainstay_mvcc::{LoadedStore, MvccStore, StoreLoader};
-use mainstay_types::{Index, LeaseId, Term};
+use mainstay_types::{Index, LeaseId, Term, crc32c};
 
 /// Path of the database on the simulated disk.
 pub(crate) const DB_PATH: &str = "/d/db";
@@ -66,5 +66,5 @@ pub(crate) fn hash_rows<'r>(rows: impl IntoIterator<Item = (&'r Bytes, &'r Bytes
         hash_input.extend_from_slice(key);
         hash_input.extend_from_slice(value);
     }
-    crc32c::crc32c(&hash_input)
+    crc32c(&hash_input)
 }

@@ -5,6 +5,7 @@ use std::assert_matches;
 
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{Entry, HardState};
+use mainstay_types::crc32c_append;
 
 use super::support::{
     create_wal, entry, hard_state, last_segment_path, open_wal, random_data, segment_size_options,
@@ -318,7 +319,7 @@ fn torn_entry_is_not_repaired_when_crc_suggests_bit_flip() {
         let parse_record = |number: usize| {
             Record::parse(&bytes[log.record_offsets[number] + LENGTH_BYTES..]).unwrap()
         };
-        let crc = crc32c::crc32c_append(parse_record(2).crc, parse_record(3).data);
+        let crc = crc32c_append(parse_record(2).crc, parse_record(3).data);
         assert!(crc.min(parse_record(3).crc) >= 1 << 28, "both are varints of five bytes");
         let mut crc_field = &mut bytes[log.record_offsets[3] + LENGTH_BYTES + 3..];
         mainstay_proto::prost::encoding::encode_varint(crc.into(), &mut crc_field);

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::crc32c;
 use tokio::task::JoinSet;
 
 use crate::measure::fill::{FillPlan, fill_aged_keys, put_in_txn, random_value};
@@ -118,7 +119,7 @@ impl AgedData {
 
         let spec = config.server_spec(side, None);
         let binary = fs::read(spec.binary).with_context(|| spec.binary.display().to_string())?;
-        let origin = format!("{DATA_VERSION} {:08x} {:?}", crc32c::crc32c(&binary), spec.flags);
+        let origin = format!("{DATA_VERSION} {:08x} {:?}", crc32c(&binary), spec.flags);
         let origin_path = data.directory.join("origin");
         if fs::read_to_string(&origin_path).is_ok_and(|text| text == origin) {
             return Ok(data);
