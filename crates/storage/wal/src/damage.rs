@@ -550,12 +550,12 @@ mod tests {
     #[test]
     fn crc_difference_locates_every_flipped_data_bit() {
         let data = b"some bytes of which one has a flipped bit";
-        let crc = crc32c_append(77, data);
+        let crc = mainstay_types::crc32c_append(77, data);
         for offset in 0..data.len() {
             for bit in 0..8 {
                 let mut damaged_data = data.to_vec();
                 damaged_data[offset] ^= 1 << bit;
-                let difference = crc32c_append(77, &damaged_data) ^ crc;
+                let difference = mainstay_types::crc32c_append(77, &damaged_data) ^ crc;
                 let location = find_flipped_data_bit(difference, data.len());
                 assert_eq!(location, Some((data.len() - 1 - offset, bit)));
             }
