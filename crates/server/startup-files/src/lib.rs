@@ -36,7 +36,8 @@ pub fn auto_tls_paths(dir: &Path) -> (PathBuf, PathBuf) {
 /// Fails if the file cannot be read or is not a valid policy.
 pub fn load_audit_policy(path: &Path) -> anyhow::Result<AuditPolicy> {
     let flag_error = |reason: String| anyhow!("--audit-policy-file {}: {reason}", path.display());
-    let yaml = mainstay_user_files::text::read(path).map_err(|error| flag_error(error.to_string()))?;
+    let yaml =
+        mainstay_user_files::text::read(path).map_err(|error| flag_error(error.to_string()))?;
     let call_names: Vec<&str> =
         METHODS.iter().map(|method| &method.path[1..]).chain(HANDSHAKE_CALL_NAMES).collect();
     AuditPolicy::parse(&yaml, &call_names).map_err(|error| flag_error(error.to_string()))

@@ -114,7 +114,9 @@ impl ClusterTraffic {
         let span_text = if cluster.span.until == 0 {
             format!("the last {length}")
         } else {
-            format!("the {length} before {}", format_local_time(self.end_ms))
+            // Without a recorded period, there is only the requested time.
+            let end_ms = if self.end_ms == 0 { cluster.span.until } else { self.end_ms };
+            format!("the {length} before {}", format_local_time(end_ms))
         };
 
         let rate = ReportCell::Rate(self.total.requests as f64 / self.seconds).to_text();
