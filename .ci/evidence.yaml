@@ -334,6 +334,11 @@ sections:
         command: .ci/shipped .ci/test operator objects_of_kubernetes
         needs: *kubeadm
         work: *scenarios
+      - name: prediction
+        claim: A restore's summary predicts what the controllers and the kubelet then do
+        command: .ci/shipped .ci/test operator summary_of_restore
+        needs: *kubeadm
+        work: *scenarios
       - name: three-hosts
         claim: Three hosts survive a rollout, encryption and a restore
         command: .ci/shipped .ci/test operator three_hosts
