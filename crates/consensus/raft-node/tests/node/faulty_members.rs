@@ -240,10 +240,7 @@ fn proposal_has_term_only_if_leader_of_that_term_has_announced_check() {
     let proposals = take_proposals(&mut member);
     let headers: Vec<_> =
         proposals.iter().map(|message| (message.to, message.term, message.commit)).collect();
-    assert_eq!(
-        headers,
-        [(MemberId(2), Term(5), Index(u64::MAX)), (MemberId(3), Term(0), Index(0))]
-    );
+    assert_eq!(headers, [(MemberId(2), Term(5), Index(0)), (MemberId(3), Term(0), Index(0))]);
 }
 
 #[test]
