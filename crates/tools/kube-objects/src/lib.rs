@@ -272,7 +272,7 @@ fn decode_content(value: &[u8], is_in_registry: bool) -> Result<ValueContent, Ku
         });
     }
     if let Some(envelope) = value.strip_prefix(PROTOBUF_MAGIC) {
-        return Ok(ValueContent::Structured("protobuf", protobuf::decode(envelope)?.into()));
+        return Ok(ValueContent::Structured("protobuf", protobuf::decode(envelope)?));
     }
     if let Some(item) = value.strip_prefix(CBOR_MAGIC) {
         return Ok(ValueContent::Structured("CBOR", cbor::decode(item)?.into()));

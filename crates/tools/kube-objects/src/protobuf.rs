@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use mainstay_types::{base64, format_duration};
 use prost::encoding::{self, DecodeContext, WireType, decode_key, decode_varint};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use crate::error::KubeDecodeError::{self, Protobuf};
+use crate::tree::JsonTree;
 
 /// Maximum nesting depth of messages. A Pod has about ten levels.
 const DEPTH_MAX: usize = 64;
@@ -153,8 +154,8 @@ impl<'a> EncodedMessage<'a> {
         let (number, _) = find_field(self.type_name, path)?;
         let mut fields = self.bytes.parse_fields().ok()?;
         fields.retain(|(other_number, _)| *other_number == number);
-        let mut object = decode_fields(self.type_name, fields, DEPTH_MAX).ok()?;
-        Some(object.get_mut(path).map(Value::take).unwrap_or_default())
+        let object = decode_fields(self.type_name, fields, DEPTH_MAX).ok()?;
+        Some(object.get(path).map(JsonTree::to_rounded_value).unwrap_or_default())
     }
 
     /// Returns whether the messages are encoded alike, apart from the named fields.
@@ -177,23 +178,18 @@ fn find_field(type_name: &str, name: &str) -> Option<(u32, &'static FieldSchema)
 }
 
 /// Decodes the object in an envelope.
-pub(crate) fn decode(envelope: &[u8]) -> Result<Value, KubeDecodeError> {
+pub(crate) fn decode(envelope: &[u8]) -> Result<JsonTree, KubeDecodeError> {
     let Envelope { version, kind, object } = Envelope::parse(envelope)?;
-    let Value::Object(mut fields) = decode_message(object.type_name, object.bytes, DEPTH_MAX)?
-    else {
-        return Err(Protobuf);
-    };
-
-    fields.insert("apiVersion".to_owned(), version.into());
-    fields.insert("kind".to_owned(), kind.into());
-    Ok(fields.into())
+    let mut tree = decode_message(object.type_name, object.bytes, DEPTH_MAX)?;
+    let is_object = tree.set("apiVersion", JsonTree::String(version))
+        && tree.set("kind", JsonTree::String(kind));
+    if is_object { Ok(tree) } else { Err(Protobuf) }
 }
 
 /// Returns a copy of `envelope` in which the object's field at `path` is set to `value`.
 pub(crate) fn with_field(envelope: &[u8], path: &[&str], value: &Value) -> Option<Vec<u8>> {
     let object = decode(envelope).ok()?;
-    let mut type_name =
-        &*format!("{}.{}", object["apiVersion"].as_str()?, object["kind"].as_str()?);
+    let mut type_name = &*format!("{}.{}", object.get_str("apiVersion")?, object.get_str("kind")?);
 
     // The object is the second field of the envelope.
     let mut field_numbers = vec![2];
@@ -246,7 +242,7 @@ fn decode_message(
     name: &str,
     wire_value: WireValue<'_>,
     remaining_depth: usize,
-) -> Result<Value, KubeDecodeError> {
+) -> Result<JsonTree, KubeDecodeError> {
     decode_fields(name, wire_value.parse_fields()?, remaining_depth)
 }
 
@@ -254,39 +250,41 @@ fn decode_fields(
     name: &str,
     fields: Vec<(u32, WireValue<'_>)>,
     remaining_depth: usize,
-) -> Result<Value, KubeDecodeError> {
+) -> Result<JsonTree, KubeDecodeError> {
     let remaining_depth = remaining_depth.checked_sub(1).ok_or(KubeDecodeError::TooDeep)?;
     let schema = MESSAGE_SCHEMAS.get(name);
 
-    let mut object = Map::new();
+    let mut object = BTreeMap::new();
     for (number, wire_value) in fields {
         let Some(field) = schema.and_then(|schema| schema.get(&number)) else {
             // An unknown field is shown as a list under the name `#NUMBER`.
-            let raw_value = match wire_value {
-                WireValue::Number(integer) => integer.into(),
-                WireValue::Bytes(_) => decode_value("bytes", wire_value, remaining_depth)?,
+            let type_name = match wire_value {
+                WireValue::Number(_) => "int",
+                WireValue::Bytes(_) => "bytes",
             };
-            push_to_array(object.entry(format!("#{number}")).or_insert(json!([])), raw_value);
+            let item = decode_value(type_name, wire_value, remaining_depth)?;
+            push_to_array(&mut object, format!("#{number}"), item);
             continue;
         };
 
+        let name = field.name.to_owned();
         if let Some(item_type) = field.type_name.strip_prefix("[]") {
-            let item = decode_value(item_type, wire_value, remaining_depth)?;
-            push_to_array(object.entry(field.name).or_insert(json!([])), item);
+            push_to_array(&mut object, name, decode_value(item_type, wire_value, remaining_depth)?);
         } else if let Some(item_type) = field.type_name.strip_prefix("{}") {
             let [key, encoded_item] =
                 wire_value.leading_fields()?.map(|part| part.unwrap_or(WireValue::Bytes(b"")));
             let item = decode_value(item_type, encoded_item, remaining_depth)?;
-            object.entry(field.name).or_insert(json!({}))[key.to_text()?] = item;
+            let map = object.entry(name).or_insert(JsonTree::Object(Vec::new()));
+            if let JsonTree::Object(entries) = map {
+                entries.push((key.to_text()?, item));
+            }
         } else {
             match decode_value(field.type_name, wire_value, remaining_depth)? {
-                Value::Object(inlined_fields) if field.name == "=" => object.extend(inlined_fields),
-                Value::Null => {}
-                value
-                    if field.omits_zero
-                        && [json!(""), json!(0), json!(false), json!({})].contains(&value) => {}
+                JsonTree::Object(inlined_fields) if name == "=" => object.extend(inlined_fields),
+                JsonTree::Literal(text) if text == "null" => {}
+                value if field.omits_zero && is_zero(&value) => {}
                 value => {
-                    object.insert(field.name.to_owned(), value);
+                    object.insert(name, value);
                 }
             }
         }
@@ -296,12 +294,24 @@ fn decode_fields(
     let is_list = schema
         .and_then(|schema| schema.get(&1))
         .is_some_and(|field| field.name == "=" && field.type_name.starts_with("[]"));
-    Ok(if is_list { object.remove("=").unwrap_or(json!([])) } else { object.into() })
+    if is_list {
+        return Ok(object.remove("=").unwrap_or(JsonTree::Array(Vec::new())));
+    }
+    Ok(JsonTree::Object(object.into_iter().collect()))
 }
 
-fn push_to_array(list: &mut Value, item: Value) {
-    if let Value::Array(items) = list {
+fn push_to_array(object: &mut BTreeMap<String, JsonTree>, name: String, item: JsonTree) {
+    if let JsonTree::Array(items) = object.entry(name).or_insert(JsonTree::Array(Vec::new())) {
         items.push(item);
+    }
+}
+
+fn is_zero(value: &JsonTree) -> bool {
+    match value {
+        JsonTree::Literal(text) => text == "0" || text == "false",
+        JsonTree::String(text) => text.is_empty(),
+        JsonTree::Object(fields) => fields.is_empty(),
+        JsonTree::Array(_) => false,
     }
 }
 
@@ -309,32 +319,32 @@ fn decode_value(
     type_name: &str,
     wire_value: WireValue<'_>,
     remaining_depth: usize,
-) -> Result<Value, KubeDecodeError> {
+) -> Result<JsonTree, KubeDecodeError> {
     let number_or_zero = |field: Option<WireValue<'_>>| field.map_or(Ok(0), WireValue::as_number);
     let text_or_empty =
         |field: Option<WireValue<'_>>| field.map_or(Ok(String::new()), WireValue::to_text);
 
     Ok(match type_name {
-        "string" => wire_value.to_text()?.into(),
-        "bytes" => base64::encode(wire_value.as_bytes()?).into(),
-        "int" => wire_value.as_number()?.into(),
-        "bool" => (wire_value.as_number()? != 0).into(),
-        "quantity" => text_or_empty(wire_value.leading_fields::<1>()?[0])?.into(),
+        "string" => JsonTree::String(wire_value.to_text()?),
+        "bytes" => JsonTree::String(base64::encode(wire_value.as_bytes()?)),
+        "int" => JsonTree::Literal(wire_value.as_number()?.to_string()),
+        "bool" => Value::Bool(wire_value.as_number()? != 0).into(),
+        "quantity" => JsonTree::String(text_or_empty(wire_value.leading_fields::<1>()?[0])?),
         "intorstring" => match wire_value.leading_fields()? {
-            [Some(WireValue::Number(1)), _, string] => text_or_empty(string)?.into(),
-            [_, int, _] => number_or_zero(int)?.into(),
+            [Some(WireValue::Number(1)), _, string] => JsonTree::String(text_or_empty(string)?),
+            [_, int, _] => JsonTree::Literal(number_or_zero(int)?.to_string()),
         },
         "json" => match wire_value.leading_fields()? {
-            [Some(raw_json)] => serde_json::from_slice(raw_json.as_bytes()?)
+            [Some(raw_json)] => JsonTree::parse(raw_json.as_bytes()?)
                 .or_else(|_| decode_value("bytes", raw_json, remaining_depth))?,
-            [None] => Value::Null,
+            [None] => Value::Null.into(),
         },
         "duration" => {
             let nanos = number_or_zero(wire_value.leading_fields::<1>()?[0])?;
             let magnitude = format_duration(Duration::from_nanos(nanos.unsigned_abs()));
-            format!("{}{magnitude}", if nanos < 0 { "-" } else { "" }).into()
+            JsonTree::String(format!("{}{magnitude}", if nanos < 0 { "-" } else { "" }))
         }
-        "time" | "microtime" if wire_value.as_bytes()?.is_empty() => Value::Null,
+        "time" | "microtime" if wire_value.as_bytes()?.is_empty() => Value::Null.into(),
         "time" | "microtime" => {
             let [seconds, nanos] = wire_value.leading_fields()?;
             let time =
@@ -344,7 +354,7 @@ fn decode_value(
             } else {
                 format!(".{:06}", number_or_zero(nanos)? / 1000)
             };
-            format!("{}{fraction}Z", time.strftime("%Y-%m-%dT%H:%M:%S")).into()
+            JsonTree::String(format!("{}{fraction}Z", time.strftime("%Y-%m-%dT%H:%M:%S")))
         }
         name => decode_message(name, wire_value, remaining_depth)?,
     })

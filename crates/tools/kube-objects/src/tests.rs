@@ -180,10 +180,21 @@ fn displayed_key_shows_its_spaces_and_parses_back() {
 
 #[test]
 fn numbers_are_shown_and_compared_as_stored() {
-    for header in ["", r#""apiVersion":"a/v1","kind":"A","metadata":{},"#] {
+    type Encoder = fn(&str) -> Vec<u8>;
+    let plain_json: Encoder = |fields| format!("{{{fields}}}").into();
+    let custom_resource: Encoder =
+        |fields| format!(r#"{{"apiVersion":"a/v1","kind":"A","metadata":{{}},{fields}}}"#).into();
+    let json_in_protobuf: Encoder = |fields| {
+        let data = encode_field(2, encode_field(1, format!("{{{fields}}}")));
+        encode_object("apps/v1", "ControllerRevision", &[data])
+    };
+
+    for (encode, path) in
+        [(plain_json, "id"), (custom_resource, "id"), (json_in_protobuf, "data.id")]
+    {
         let decode = |id: &str| {
-            let json = format!(r#"{{{header}"id":{id},"price":1.10,"huge":1e999}}"#);
-            DecodedValue::decode(b"/a", json.as_bytes(), 1)
+            let value = encode(&format!(r#""id":{id},"price":1.10,"huge":1e999"#));
+            DecodedValue::decode(b"/a", &value, 1)
         };
         let old = decode("12345678901234567890123");
         let new = decode("12345678901234567890124");
@@ -195,7 +206,7 @@ fn numbers_are_shown_and_compared_as_stored() {
         }
 
         let description = "12345678901234567890123 → 12345678901234567890124".to_owned();
-        assert_eq!(new.changes(&old), [FieldChange { path: "id".into(), description }]);
+        assert_eq!(new.changes(&old), [FieldChange { path: path.into(), description }]);
         let lines = new.changed_lines(&old);
         let added_lines = lines.iter().filter(|line| line.kind == DiffLineKind::Added);
         assert_eq!(
