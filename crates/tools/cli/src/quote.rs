@@ -1,6 +1,6 @@
 //! Quoting and unquoting of Go string literals (`%q`), and etcdctl's `--hex` byte format.
 
-use std::io::Write as _;
+use std::sync::LazyLock;
 
 /// Returns whether `character` is a control character, is invisible, or changes text direction.
 pub fn is_unsafe_to_display(character: char) -> bool {
@@ -19,58 +19,85 @@ pub fn quote(bytes: &[u8]) -> String {
     String::from_utf8(output).expect("invalid UTF-8 is escaped")
 }
 
+/// Number of bytes that are copied at once if none of them needs an escape.
+const BLOCK_BYTES: usize = 64;
+/// Maximum length of the escapes of a block, whose last character may extend beyond it.
+const ESCAPED_BLOCK_BYTES_MAX: usize = 4 * (BLOCK_BYTES + char::MAX_LEN_UTF8);
+
 /// Appends `bytes` in the format of [`quote`].
 pub fn append_quoted(bytes: &[u8], output: &mut Vec<u8>) {
     output.push(b'"');
     let mut rest = bytes;
-    while let Some(plain_len) = rest.iter().position(|byte| !IS_PLAIN[usize::from(*byte)]) {
-        output.extend_from_slice(&rest[..plain_len]);
-        let special_len = append_special_character(&rest[plain_len..], output);
-        rest = &rest[plain_len + special_len..];
+    while !rest.is_empty() {
+        let block = &rest[..rest.len().min(BLOCK_BYTES)];
+        // Unlike `all`, a fold lets the compiler test many bytes at once.
+        if block.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
+            output.extend_from_slice(block);
+            rest = &rest[block.len()..];
+        } else {
+            rest = append_escaped_block(rest, output);
+        }
     }
-    output.extend_from_slice(rest);
     output.push(b'"');
 }
 
-/// Whether a byte is an ASCII character that needs no escape.
-static IS_PLAIN: [bool; 256] = {
-    let mut table = [false; 256];
-    let mut byte = b' ';
-    while byte <= b'~' {
-        table[byte as usize] = byte != b'"' && byte != b'\\';
-        byte += 1;
-    }
-    table
-};
+/// Returns whether `byte` is an ASCII character that needs no escape.
+fn is_plain(byte: u8) -> bool {
+    (b' '..=b'~').contains(&byte) & (byte != b'"') & (byte != b'\\')
+}
 
-/// Appends the first character of `bytes`, which is not plain, or else the first invalid byte.
-/// Returns its length.
-fn append_special_character(bytes: &[u8], output: &mut Vec<u8>) -> usize {
-    let first_byte = bytes[0];
-    // The first byte of a UTF-8 sequence has a leading one for each of its bytes.
-    let len = first_byte.leading_ones() as usize;
-    if len > 1
-        && let Some(sequence) = bytes.get(..len)
-        && let Ok(text) = std::str::from_utf8(sequence)
-        && let Some(character) = text.chars().next()
-    {
-        if is_unsafe_to_display(character) {
-            write!(output, "\\u{:04x}", u32::from(character)).expect("a Vec accepts all bytes");
+/// The padded text and its length for each byte that is not part of a longer character. In binary
+/// data, a branch for each kind of byte would be mispredicted most of the time.
+static BYTE_TEXTS: LazyLock<[([u8; 4], u8); 256]> = LazyLock::new(|| {
+    std::array::from_fn(|index| match index as u8 {
+        byte if is_plain(byte) => ([byte, 0, 0, 0], 1),
+        byte @ (b'"' | b'\\') => ([b'\\', byte, 0, 0], 2),
+        byte @ b'\x07'..=b'\r' => ([b'\\', b"abtnvfr"[usize::from(byte - b'\x07')], 0, 0], 2),
+        byte => (hex_escape(byte), 4),
+    })
+});
+
+/// Appends the characters that start in the first block of `bytes`, and returns the rest.
+fn append_escaped_block<'a>(bytes: &'a [u8], output: &mut Vec<u8>) -> &'a [u8] {
+    let byte_texts = &*BYTE_TEXTS;
+    let mut escaped = [0; ESCAPED_BLOCK_BYTES_MAX];
+    let mut escaped_len = 0;
+    let mut position = 0;
+    while position < bytes.len().min(BLOCK_BYTES) {
+        let place = &mut escaped[escaped_len..];
+        if let Some(character) = leading_multibyte_character(&bytes[position..]) {
+            escaped_len += write_multibyte_character(character, place);
+            position += character.len_utf8();
         } else {
-            output.extend_from_slice(sequence);
+            let (text, len) = byte_texts[usize::from(bytes[position])];
+            place[..text.len()].copy_from_slice(&text);
+            escaped_len += usize::from(len);
+            position += 1;
         }
-        return len;
     }
+    output.extend_from_slice(&escaped[..escaped_len]);
+    &bytes[position..]
+}
 
-    match first_byte {
-        b'"' | b'\\' => output.extend_from_slice(&[b'\\', first_byte]),
-        b'\x07'..=b'\r' => {
-            let letter = b"abtnvfr"[usize::from(first_byte - b'\x07')];
-            output.extend_from_slice(&[b'\\', letter]);
-        }
-        _ => output.extend_from_slice(&hex_escape(first_byte)),
+/// Returns the first character of `bytes` if it is valid UTF-8, and not ASCII.
+fn leading_multibyte_character(bytes: &[u8]) -> Option<char> {
+    // Such a character starts with the bits 11, and its second byte with 10.
+    if u16::from_be_bytes(*bytes.first_chunk()?) & 0xc0c0 != 0xc080 {
+        return None;
     }
-    1
+    // Its first byte has a leading one for each of its bytes.
+    let sequence = bytes.get(..bytes[0].leading_ones() as usize)?;
+    str::from_utf8(sequence).ok()?.chars().next()
+}
+
+/// Writes `character` or its escape to the start of `place`, and returns the length.
+fn write_multibyte_character(character: char, place: &mut [u8]) -> usize {
+    if !is_unsafe_to_display(character) {
+        return character.encode_utf8(place).len();
+    }
+    let escape = format!("\\u{:04x}", u32::from(character));
+    place[..escape.len()].copy_from_slice(escape.as_bytes());
+    escape.len()
 }
 
 /// Decodes a double-quoted Go string literal. Returns `None` if it is invalid.
@@ -169,6 +196,29 @@ mod tests {
         assert_eq!(quote(b"\xe2\x82\xc3\xa9\x80"), r#""\xe2\x82é\x80""#);
         assert_eq!(quote(b"\xed\xa0\x80\xf0\x9f"), r#""\xed\xa0\x80\xf0\x9f""#);
         assert_eq!(quote(b"\xfcabcde"), r#""\xfcabcde""#);
+    }
+
+    /// The text of a character must not depend on the block in which it starts or ends.
+    #[test]
+    fn quote_of_any_sequence_consists_of_quotes_of_its_parts() {
+        let parts: [(&[u8], &str); 8] = [
+            (b"plain text of some length ", "plain text of some length "),
+            (b"a", "a"),
+            (b"\"", r#"\""#),
+            (b"\xff\0\xff\0\xff\0\xff", r"\xff\x00\xff\x00\xff\x00\xff"),
+            (b"\xe2\x82", r"\xe2\x82"),
+            ("é".as_bytes(), "é"),
+            ("\u{1f600}".as_bytes(), "\u{1f600}"),
+            ("\u{202e}".as_bytes(), r"\u202e"),
+        ];
+        for seed in 0..2_000 {
+            let mut random = mainstay_types::SplitMix64::new(seed);
+            // Few kinds of parts give blocks that are all plain, or all escapes.
+            let kinds = [(); 3].map(|()| parts[random.next_u64() as usize % parts.len()]);
+            let (bytes, texts): (Vec<_>, Vec<_>) =
+                (0..seed % 100).map(|_| kinds[random.next_u64() as usize % kinds.len()]).unzip();
+            assert_eq!(quote(&bytes.concat()), format!("\"{}\"", texts.concat()), "seed {seed}");
+        }
     }
 
     #[test]
