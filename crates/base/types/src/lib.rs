@@ -27,7 +27,7 @@ mod tls_version;
 pub mod url;
 mod version;
 
-pub use checksum::{crc32c, crc32c_append};
+pub use checksum::{Crc32cHasher, crc32c, crc32c_append};
 pub use data_dir::DataDir;
 pub use duration::format_duration;
 pub use ids::{ClusterId, Index, LeaseId, MemberId, Term};

@@ -1,7 +1,7 @@
 //! HashKV: a hash of the key-value history that is equal on all members (disk.md 7.2).
 
 use mainstay_backend::revision_key;
-use mainstay_types::{Revision, crc32c, crc32c_append};
+use mainstay_types::{Crc32cHasher, Revision};
 
 use crate::error::MvccError;
 use crate::view::View;
@@ -88,7 +88,8 @@ impl View {
         last_revision: i64,
         kept_revisions: &[Revision],
     ) -> Result<u32, MvccError> {
-        let mut hash = crc32c(b"key");
+        let mut hasher = Crc32cHasher::default();
+        hasher.update(b"key");
         let mut remaining_revisions = kept_revisions.iter().peekable();
         self.rows().for_each_row(last_revision, &mut |revision, tombstone, value| {
             while remaining_revisions.next_if(|kept_revision| **kept_revision < revision).is_some()
@@ -102,12 +103,12 @@ impl View {
                 return;
             }
 
-            hash = crc32c_append(hash, &revision_key(revision));
+            hasher.update(&revision_key(revision));
             if tombstone {
-                hash = crc32c_append(hash, b"t");
+                hasher.update(b"t");
             }
-            hash = crc32c_append(hash, value);
+            hasher.update(value);
         })?;
-        Ok(hash)
+        Ok(hasher.checksum())
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_bolt::BoltReader;
 use mainstay_env::Disk;
-use mainstay_types::crc32c_append;
+use mainstay_types::Crc32cHasher;
 
 use crate::error::{IoContext, SnapshotFileError};
 use crate::validate_rows::{KeyRowValidator, check_non_key_buckets, check_required_buckets};
@@ -49,14 +49,15 @@ pub fn read_status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, Snaps
         return Err(SnapshotFileError::Check(messages.collect()));
     }
 
+    let mut hasher = Crc32cHasher::default();
     let mut counter = RowCounter::default();
     let mut validator = KeyRowValidator::default();
     for name in reader.buckets()? {
-        counter.hash = crc32c_append(counter.hash, &name);
+        hasher.update(&name);
         let is_key_bucket = name == Bucket::Key.name();
         reader.try_for_each_row(&name, |key, value| {
-            counter.hash = crc32c_append(counter.hash, key);
-            counter.hash = crc32c_append(counter.hash, value);
+            hasher.update(key);
+            hasher.update(value);
             if !is_key_bucket {
                 return Ok(());
             }
@@ -71,7 +72,7 @@ pub fn read_status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, Snaps
         .and_then(|()| check_non_key_buckets(&reader));
     let version = reader.get(Bucket::Meta.name(), meta::STORAGE_VERSION)?;
     Ok(SnapshotStatus {
-        hash: counter.hash,
+        hash: hasher.checksum(),
         revision: counter.revision,
         total_keys: counter.live_keys.len() as u64,
         has_empty_key: counter.live_keys.contains(&b""[..]),
@@ -83,7 +84,6 @@ pub fn read_status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, Snaps
 
 #[derive(Default)]
 struct RowCounter {
-    hash: u32,
     revision: i64,
     #[expect(clippy::disallowed_types, reason = "the keys are only counted, in any order")]
     live_keys: std::collections::HashSet<Box<[u8]>>,

@@ -68,6 +68,7 @@ impl LeafSink<'_> {
 struct AlignedBuffer {
     buf: Vec<u8>,
     start: usize,
+    len: usize,
 }
 
 impl AlignedBuffer {
@@ -76,19 +77,20 @@ impl AlignedBuffer {
 
     /// Sets the length to `len` bytes, with unspecified content.
     fn resize(&mut self, len: usize) {
-        self.buf.resize(len + Self::CACHE_LINE_BYTES, 0);
+        // The vector never shrinks, because growing it again would fill it with zeros.
+        self.buf.resize(self.buf.len().max(len + Self::CACHE_LINE_BYTES), 0);
         // `align_offset` may return `usize::MAX`. The buffer is then used unaligned.
         let offset = self.buf.as_ptr().align_offset(Self::CACHE_LINE_BYTES);
         self.start = if offset < Self::CACHE_LINE_BYTES { offset } else { 0 };
-        self.buf.truncate(self.start + len);
+        self.len = len;
     }
 
     fn bytes(&self) -> &[u8] {
-        &self.buf[self.start..]
+        &self.buf[self.start..][..self.len]
     }
 
     fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut self.buf[self.start..]
+        &mut self.buf[self.start..][..self.len]
     }
 }
 

@@ -9,7 +9,7 @@ use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_cli::etcdutl;
 use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_cli::table::format_table;
-use mainstay_types::{Revision, crc32c, crc32c_append};
+use mainstay_types::{Crc32cHasher, Revision};
 
 use crate::context::OutputFormat;
 use crate::data_dir::{lock_db, open_member_db, require_one_argument, to_failure};
@@ -85,17 +85,19 @@ pub(crate) fn compute_hash(
         (kept_revisions, _) = read_live_revisions(reader, compact_revision)?;
     }
 
-    let mut hash = crc32c(Bucket::Key.name());
+    let mut hasher = Crc32cHasher::default();
+    hasher.update(Bucket::Key.name());
     visit_key_rows(reader, |revision, is_tombstone, key, value| {
         let is_compacted =
             revision.main <= compact_revision && kept_revisions.binary_search(&revision).is_err();
         let is_compacted_tombstone = revision.main == compact_revision && is_tombstone;
         if revision.main <= hash_revision && !is_compacted && !is_compacted_tombstone {
-            hash = crc32c_append(crc32c_append(hash, key), value);
+            hasher.update(key);
+            hasher.update(value);
         }
         Ok(())
     })?;
-    Ok(KvHash { hash, revision: hash_revision, compact_revision })
+    Ok(KvHash { hash: hasher.checksum(), revision: hash_revision, compact_revision })
 }
 
 /// Returns the sorted revisions up to `last_revision` that a compaction at that revision would keep,
