@@ -20,6 +20,7 @@ mod observation;
 mod peer_urls;
 mod prefix_quota;
 mod range;
+mod range_stream;
 mod response_build;
 mod response_chunks;
 mod upgrade;

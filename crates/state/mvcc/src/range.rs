@@ -209,7 +209,7 @@ impl RangeQuery {
         }
     }
 
-    fn key_range(&self) -> KeyRange {
+    pub(crate) fn key_range(&self) -> KeyRange {
         KeyRange::from_wire(self.request.key.clone(), self.request.range_end.clone())
     }
 
@@ -394,7 +394,7 @@ impl RangeQuery {
     }
 
     /// Returns the encoded `KeyValue`s of `keys`, in the same order.
-    pub(crate) fn read_key_values(
+    fn read_key_values(
         &self,
         source: &impl RangeSource,
         keys: &[SelectedKey],

@@ -114,53 +114,59 @@ impl RangeChunks {
         has_revision
     }
 
-    /// Returns the next chunk of encoded `KeyValue`s, which is empty only at the end. A chunk
-    /// ends as soon as it reaches `bytes_max` bytes.
-    ///
-    /// # Errors
-    /// Fails if a row is damaged or cannot be read. The next call then returns the same keys.
-    pub fn read(&mut self, bytes_max: usize) -> Result<Vec<Bytes>, MvccError> {
-        self.next_chunk(bytes_max, |query, view, keys| query.read_key_values(view, keys))
+    /// Returns the first key after the chunks so far, provided that there is one. Returns `None` if
+    /// the response is not in key order.
+    pub fn next_key(&self) -> Option<Bytes> {
+        self.query.is_in_key_order().then(|| self.query.key_range().start)
     }
 
-    /// Like [`RangeChunks::read`], but appends each `KeyValue` to `out`, as the protobuf field with
-    /// this number, which must be below 16.
+    /// Appends the next chunk of `KeyValue`s to `out`, each as the protobuf field with this number,
+    /// which must be below 16. A chunk ends as soon as it reaches `bytes_max` bytes, and is empty
+    /// only at the end.
     ///
     /// # Errors
-    /// Fails like [`RangeChunks::read`], and then leaves `out` as it was.
+    /// Fails if a row is damaged or cannot be read. `out` then stays as it was, and the next call
+    /// reads the same keys.
     pub fn encode(
         &mut self,
         field: u32,
         bytes_max: usize,
         out: &mut BytesMut,
     ) -> Result<(), MvccError> {
-        let start = out.len();
-        let result = self.next_chunk(bytes_max, |query, view, keys| {
-            // The rows arrive in the order of the file, and each goes straight to its place.
-            let mut offsets = Vec::with_capacity(keys.len());
-            let mut end = start;
-            for key in keys {
-                offsets.push(end);
-                end += key.field_len;
-            }
-            out.resize(end, 0);
+        let (keys, next_key) = self.select_chunk(bytes_max)?;
 
-            query.visit_selected(view, keys, |i, kv| {
-                let mut place = &mut out[offsets[i]..][..keys[i].field_len];
-                encode_key(field, WireType::LengthDelimited, &mut place);
-                encode_varint(kv.len() as u64, &mut place);
-                place.copy_from_slice(kv);
-            })
+        // The rows arrive in the order of the file, and each goes straight to its place.
+        let start = out.len();
+        let mut offsets = Vec::with_capacity(keys.len());
+        let mut end = start;
+        for key in &keys {
+            offsets.push(end);
+            end += key.field_len;
+        }
+        out.resize(end, 0);
+        let result = self.query.visit_selected(&*self.view, &keys, |i, kv| {
+            let mut place = &mut out[offsets[i]..][..keys[i].field_len];
+            encode_key(field, WireType::LengthDelimited, &mut place);
+            encode_varint(kv.len() as u64, &mut place);
+            place.copy_from_slice(kv);
         });
-        result.inspect_err(|_| out.truncate(start))
+        result.inspect_err(|_| out.truncate(start))?;
+
+        match (&mut self.sorted_keys, next_key) {
+            (Some(sorted_keys), _) => drop(sorted_keys.nth(keys.len().saturating_sub(1))),
+            (None, Some(next_key)) => self.query.advance_to(next_key),
+            (None, None) => self.remaining_keys = keys.len(),
+        }
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(end - start);
+        self.remaining_keys -= keys.len();
+        Ok(())
     }
 
-    /// Passes the keys of the next chunk to `read`, and moves past them if it succeeds.
-    fn next_chunk<T>(
-        &mut self,
+    /// Returns the keys of the next chunk. If they are in key order, also returns the key after them.
+    fn select_chunk(
+        &self,
         bytes_max: usize,
-        read: impl FnOnce(&RangeQuery, &View, &[SelectedKey]) -> Result<T, MvccError>,
-    ) -> Result<T, MvccError> {
+    ) -> Result<(Vec<SelectedKey>, Option<Bytes>), MvccError> {
         let keys_max = self.remaining_keys.min(RANGE_CHUNK_KEYS_MAX);
         let mut chunk_keys = Vec::new();
         let mut chunk_bytes = 0;
@@ -186,15 +192,6 @@ impl RangeChunks {
                 Ok(WalkStep::Continue)
             })?;
         }
-        let chunk = read(&self.query, &self.view, &chunk_keys)?;
-
-        match (&mut self.sorted_keys, next_key) {
-            (Some(sorted_keys), _) => drop(sorted_keys.nth(chunk_keys.len().saturating_sub(1))),
-            (None, Some(next_key)) => self.query.advance_to(next_key),
-            (None, None) => self.remaining_keys = chunk_keys.len(),
-        }
-        self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk_bytes);
-        self.remaining_keys -= chunk_keys.len();
-        Ok(chunk)
+        Ok((chunk_keys, next_key))
     }
 }

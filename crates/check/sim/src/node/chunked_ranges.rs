@@ -3,7 +3,7 @@
 //! Minutes may pass between two chunks if the client is slow or the read pool stalls.
 //! Meanwhile the member compacts, commits, moves pages and installs snapshots.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstay_env::Rng as _;
 use mainstay_member_runtime::simulation::without_waiting_for_disk;
 use mainstay_mvcc::{MvccError, RangeChunks, RangeReply};
@@ -16,6 +16,8 @@ use crate::plan::{SECOND, Time, pick};
 
 /// Maximum time between two list requests.
 pub(super) const INTERVAL_MAX: Time = 10 * SECOND;
+/// The field of a `RangeResponse` that holds its key-value pairs.
+const KVS_FIELD: u32 = 2;
 
 /// A range response that is being read chunk by chunk.
 pub(super) struct ChunkedRangeRead {
@@ -90,14 +92,16 @@ impl RunningNode {
         ctx.stats.add("pieces read behind a snapshot", spans_snapshot.into());
 
         let chunk_size = pick(&mut ctx.rng, &[1, 100]);
-        let kvs = match without_waiting_for_disk(|| list.chunks.read(chunk_size)) {
+        let mut pairs = BytesMut::new();
+        match without_waiting_for_disk(|| list.chunks.encode(KVS_FIELD, chunk_size, &mut pairs)) {
             Err(MvccError::NotCached) => {
                 ctx.stats.increment("pieces that missed the page cache");
-                list.chunks.read(chunk_size)?
+                list.chunks.encode(KVS_FIELD, chunk_size, &mut pairs)?
             }
             result => result?,
-        };
-        list.reply.kvs.extend(kvs);
+        }
+        let chunk = pb::RangeResponse::decode(pairs).expect("a chunk is well-formed");
+        list.reply.kvs.extend(chunk.kvs.iter().map(|kv| Bytes::from(kv.encode_to_vec())));
         if list.chunks.remaining_keys() > 0 {
             return Ok(Some(list));
         }

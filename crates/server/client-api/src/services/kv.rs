@@ -4,39 +4,29 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use mainstay_apply::deferred::{DeferredReads, encode_length_prefix};
+use bytes::{Bytes, BytesMut};
+use mainstay_apply::deferred::DeferredReads;
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_grpc::{Status, errors};
 use mainstay_member_runtime::DiskState;
-use mainstay_mvcc::{KeySizes, RangeReply};
+use mainstay_mvcc::KeySizes;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::KeyRange;
-use mainstay_types::limits::{
-    GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_KEYS_MAX, SMALL_MESSAGE_BYTES_MAX,
-};
+use mainstay_types::limits::{LARGE_RESPONSE_BYTES, SHARD_RANGE_KEYS_MAX, SMALL_MESSAGE_BYTES_MAX};
 use parking_lot::Mutex;
-use pb::range_request::SortTarget;
 use pb::request_op::Request as Op;
 use pb::response_op::Response;
 
 use super::Services;
 use super::codec::{decode, decode_error_status, encode};
 use super::observation::CallObservation;
-use super::range::{
-    decode_key, encode_range, encoded_range_len, has_default_order, has_revision_filter,
-};
+use super::range::{encode_range, encoded_range_len};
 use super::response_build::{BuildError, ResponseBuild};
 use super::view_deadline::{VIEW_REFRESH_INTERVAL, refuse_stale_response, stale_view_timeout};
-use crate::api::{IntoStatus, RequestMessages, ResponseSink, RpcCall};
+use crate::api::{IntoStatus, RpcCall};
 use crate::authz::{self, Authorized, Caller};
 use crate::local_member::{KeyReadError, LocalMember};
 use crate::metrics::RequestKind;
-
-/// Number of keys in the first chunk of a RangeStream, as in etcd.
-const FIRST_CHUNK_KEYS: i64 = 10;
-/// Maximum number of keys per chunk. Even a tiny key has a memory overhead while it is read.
-const CHUNK_KEYS_MAX: usize = 10_000;
 
 impl Services {
     pub(super) async fn range(
@@ -126,7 +116,7 @@ impl Services {
 
     /// Like [`Services::build_response`], but records the metrics of a range read. `attempt` also
     /// returns when it started.
-    async fn build_range<T: Send + 'static>(
+    pub(super) async fn build_range<T: Send + 'static>(
         &self,
         call: &RpcCall,
         attempt: impl FnMut(&LocalMember, &mut ResponseBuild) -> Result<(T, Instant), BuildError>
@@ -142,43 +132,6 @@ impl Services {
     fn record_range(&self, start: Instant, is_success: bool) {
         self.member().stats().ranges.inc();
         self.registry().requests.record_range(start, is_success);
-    }
-
-    /// Reads a chunk of a RangeStream. Returns fewer keys than the request's limit if their values
-    /// are much larger than `target_bytes`.
-    async fn read_chunk(
-        &self,
-        call: &RpcCall,
-        request: &Arc<Authorized<pb::RangeRequest>>,
-        target_bytes: usize,
-    ) -> Result<RangeReply, Status> {
-        let request = Arc::clone(request);
-        let protocol = call.protocol;
-        let attempt = move |member: &LocalMember, build: &mut ResponseBuild| {
-            if request.limit > SHARD_RANGE_KEYS_MAX || request.sort_target() != SortTarget::Key {
-                build.require_read_pool()?;
-            }
-            let start = Instant::now();
-            let (mut reply, mut chunks) = member.start_chunked_range(&request)?;
-            let len = chunks.remaining_bytes().min(2 * target_bytes);
-            if len >= LARGE_RESPONSE_BYTES {
-                build.require_read_pool()?;
-            }
-            // All rows of the chunk stay in memory until it is encoded.
-            build.require_memory(
-                len + protocol.response_memory_bytes(len, chunks.remaining_keys()),
-            )?;
-
-            let excess_bytes = chunks.remaining_bytes() - len;
-            while chunks.remaining_keys() > 0 && chunks.remaining_bytes() > excess_bytes {
-                reply.kvs.extend(chunks.read(chunks.remaining_bytes() - excess_bytes)?);
-            }
-            reply.more |= chunks.remaining_keys() > 0;
-            Ok((reply, start))
-        };
-
-        let (reply, _) = self.build_range(call, attempt).await?;
-        Ok(reply)
     }
 
     pub(super) async fn put(
@@ -465,112 +418,6 @@ impl Services {
         }
         Err(errors::NO_SPACE.status())
     }
-
-    /// Serves RangeStream (etcd 3.7). All chunks share one revision; the last carries the header.
-    pub(super) async fn range_stream(
-        &self,
-        caller: &Caller,
-        call: &RpcCall,
-        mut requests: impl RequestMessages,
-        mut responses: impl ResponseSink,
-    ) -> Result<(), Status> {
-        let Some(request) = requests.next().await else { return Ok(()) };
-        let request = request?;
-        let mut observation = CallObservation::new(self, caller, call, &request);
-        let request: pb::RangeRequest = decode(request)?;
-        observation.set_range(&request);
-
-        check::validate_range(&request).map_err(IntoStatus::into_status)?;
-        if !has_default_order(&request) {
-            return Err(unsupported_sort_error());
-        }
-        if has_revision_filter(&request) {
-            let message = "RangeStream does not support revision filters";
-            return Err(Status::unimplemented(message));
-        }
-
-        let caller = authz::confirm_read(self.member(), caller, request.serializable).await?;
-        let request = self.authorize(&caller, request).await?;
-        observation.mark_read_barrier_passed();
-
-        let result =
-            self.send_chunks(request, call, &mut responses, &mut observation.response_bytes).await;
-        observation.finish(&result, 0);
-        result
-    }
-
-    async fn send_chunks(
-        &self,
-        request: Authorized<pb::RangeRequest>,
-        call: &RpcCall,
-        responses: &mut impl ResponseSink,
-        sent_bytes: &mut usize,
-    ) -> Result<(), Status> {
-        let mut remaining_keys = (request.limit > 0).then_some(request.limit);
-        let max_request_bytes =
-            self.member().options().max_request_bytes.max(GRPC_OVERHEAD_BYTES) as usize;
-        let target_bytes = max_request_bytes.min(4 * LARGE_RESPONSE_BYTES);
-        let mut keys_per_chunk = FIRST_CHUNK_KEYS;
-        let mut chunk_request = Arc::new(request);
-        let mut first_chunk_revision = None;
-        let mut first_chunk_count = None;
-
-        loop {
-            let limit = remaining_keys.unwrap_or(keys_per_chunk).min(keys_per_chunk);
-            request_mut(&mut chunk_request)?.set_limit(limit);
-
-            let mut range_result = self.read_chunk(call, &chunk_request, target_bytes).await?;
-            *sent_bytes += encoded_range_len(None, &range_result);
-            // The first chunk determines the revision of all further reads, and the count in the
-            // last chunk.
-            let revision = *first_chunk_revision.get_or_insert(range_result.revision);
-            let total_count = *first_chunk_count.get_or_insert(range_result.count);
-            if let Some(remaining_keys) = &mut remaining_keys {
-                *remaining_keys -= range_result.kvs.len() as i64;
-            }
-
-            let next_key =
-                range_result.kvs.last().and_then(decode_key).map(|key| successor_key(&key));
-            let is_limit_reached = remaining_keys == Some(0);
-            let Some(next_key) = next_key.filter(|_| range_result.more && !is_limit_reached) else {
-                range_result.count = total_count;
-                let header = self.header_at(revision);
-                let message = encode_chunk(Some(&header), &range_result);
-                drop(range_result);
-                responses
-                    .send(call.client.charge_response(message, call.response_reservation.take()))
-                    .await;
-                return Ok(());
-            };
-
-            // Each chunk is sorted on its own, so continuing after its last key would skip and
-            // repeat keys (semantics 2.14).
-            if chunk_request.sort_target() != SortTarget::Key {
-                return Err(unsupported_sort_error());
-            }
-
-            range_result.more = false;
-            range_result.count = 0;
-            let message = encode_chunk(None, &range_result);
-            // Compute the number of keys that fills the target size. etcd only doubles the number
-            // from chunk to chunk, which is slower because of the overhead per chunk (semantics
-            // 2.15).
-            keys_per_chunk = (range_result.kvs.len() * target_bytes / message.len())
-                .clamp(1, CHUNK_KEYS_MAX) as i64;
-            drop(range_result);
-            responses
-                .send(call.client.charge_response(message, call.response_reservation.take()))
-                .await;
-
-            let revision =
-                if chunk_request.revision > 0 { chunk_request.revision } else { revision };
-            request_mut(&mut chunk_request)?.advance_to(next_key, revision);
-        }
-    }
-}
-
-fn unsupported_sort_error() -> Status {
-    Status::unimplemented("RangeStream does not support custom sort orders")
 }
 
 /// Returns the range that a request deletes, unless it is a single key.
@@ -606,29 +453,4 @@ fn with_revision_of(
 ) -> Option<pb::ResponseHeader> {
     store_header
         .map(|pb::ResponseHeader { revision, .. }| pb::ResponseHeader { revision, ..header })
-}
-
-/// Returns mutable access to a RangeStream's request. Fails while a read still shares it.
-fn request_mut(
-    request: &mut Arc<Authorized<pb::RangeRequest>>,
-) -> Result<&mut Authorized<pb::RangeRequest>, Status> {
-    Arc::get_mut(request).ok_or_else(|| Status::internal("a piece is still being read"))
-}
-
-/// Returns the smallest key that is greater than `key`.
-fn successor_key(key: &[u8]) -> Bytes {
-    let mut successor = BytesMut::with_capacity(key.len() + 1);
-    successor.put_slice(key);
-    successor.put_u8(0);
-    successor.freeze()
-}
-
-/// Encodes a `RangeStreamResponse`, which has a `RangeResponse` in field 1.
-fn encode_chunk(header: Option<&pb::ResponseHeader>, range_result: &RangeReply) -> Bytes {
-    let len = encoded_range_len(header, range_result);
-    // The field's tag and varint length take at most 11 bytes.
-    let mut out = BytesMut::with_capacity(len + 11);
-    encode_length_prefix(&mut out, 1, len);
-    encode_range(&mut out, header, range_result);
-    out.freeze()
 }

@@ -1,6 +1,6 @@
 //! Encoder for range responses, which copies key-value pairs as they are stored.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, BytesMut};
 use mainstay_apply::deferred::encode_length_prefix;
 use mainstay_mvcc::RangeReply;
 use mainstay_proto::Message as _;
@@ -11,7 +11,7 @@ use mainstay_proto::prost::encoding::{
 
 // Protobuf field numbers of `RangeResponse`.
 const HEADER_FIELD: u32 = 1;
-const KVS_FIELD: u32 = 2;
+pub(super) const KVS_FIELD: u32 = 2;
 const MORE_FIELD: u32 = 3;
 const COUNT_FIELD: u32 = 4;
 
@@ -73,14 +73,9 @@ pub(super) fn has_revision_filter(request: &RangeRequest) -> bool {
     revision_bounds.iter().any(|bound| *bound != 0)
 }
 
-/// Returns the key of an encoded `KeyValue`.
-pub(super) fn decode_key(kv: &Bytes) -> Option<Bytes> {
-    let pair = mainstay_proto::mvccpb::KeyValue::decode(kv.clone()).ok()?;
-    Some(pair.key)
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use mainstay_proto::etcdserverpb::RangeResponse;
     use mainstay_proto::mvccpb::KeyValue;
 

@@ -133,19 +133,13 @@ pub(crate) fn assert_range_matches_model(
 fn read_in_chunks(view: &View, query: &pb::RangeRequest) -> RangeReply {
     let (mut reply, mut chunks) = RangeChunks::plan(view.clone().into(), query).unwrap();
     let announced_bytes = chunks.remaining_bytes();
+    let mut pairs = bytes::BytesMut::new();
     while chunks.remaining_keys() > 0 {
-        reply.kvs.extend(chunks.read(100).unwrap());
+        chunks.encode(2, 100, &mut pairs).unwrap();
     }
+    assert_eq!(pairs.len(), announced_bytes, "{query:?}");
 
-    let kvs = reply.kvs.iter().map(|kv| KeyValue::decode(kv.clone()).unwrap()).collect();
-    let response = pb::RangeResponse { kvs, ..Default::default() };
-    assert_eq!(response.encoded_len(), announced_bytes, "{query:?}");
-
-    let (_, mut chunks) = RangeChunks::plan(view.clone().into(), query).unwrap();
-    let mut encoded_response = bytes::BytesMut::new();
-    while chunks.remaining_keys() > 0 {
-        chunks.encode(2, 100, &mut encoded_response).unwrap();
-    }
-    assert_eq!(encoded_response, response.encode_to_vec(), "{query:?}");
+    let kvs = pb::RangeResponse::decode(pairs).unwrap().kvs;
+    reply.kvs = kvs.iter().map(|kv| kv.encode_to_vec().into()).collect();
     reply
 }
