@@ -359,7 +359,7 @@ fn validate_ops<'p>(
             Some(TxnOp::RequestRange(range)) => check_read_revision(key_space, range.revision)?,
             Some(TxnOp::RequestPut(put)) => {
                 check_lease_exists(key_space, put)?;
-                if (put.ignore_value || put.ignore_lease) && key_space.get(&put.key)?.is_none() {
+                if (put.ignore_value || put.ignore_lease) && !has_key(key_space, &put.key)? {
                     return Err(ApplyError::KeyNotFound);
                 }
             }
@@ -370,6 +370,13 @@ fn validate_ops<'p>(
         }
     }
     Ok(())
+}
+
+/// Returns whether a key exists, without reading its row.
+fn has_key(key_space: &impl KeySpaceReader, key: &Bytes) -> Result<bool, MvccError> {
+    let range = KeyRange::from_wire(key.clone(), Bytes::new());
+    let condition = KeyCondition { needs_value: false, holds: &|_| true };
+    Ok(key_space.all_keys_match(&range, condition)?.is_some())
 }
 
 /// Checks a requested revision like etcd's `checkRange`. A negative revision counts as compacted
