@@ -93,7 +93,7 @@ pub(crate) enum LeaderOnlyResult<T> {
 }
 
 /// Returns the first key at or after a given key in a sorted set.
-pub(crate) type NextKeyFn<'a> = dyn Fn(&Bytes) -> Option<&'a Bytes> + 'a;
+pub(crate) type NextKeyFn<'a> = dyn Fn(&Bytes) -> Option<Bytes> + 'a;
 
 /// Returns the error for a reply whose type does not match its request, which indicates a bug.
 fn unexpected_reply<T>(reply: ApplyReply) -> Result<T, Status> {

@@ -26,9 +26,9 @@ struct LeaseGroupCounts {
 
 impl LeaseTally {
     /// Counts a lease with its TTL in seconds and its attached keys.
-    pub fn add<'k>(&mut self, ttl: i64, mut keys: impl Iterator<Item = &'k Bytes>) {
+    pub fn add(&mut self, ttl: i64, mut keys: impl Iterator<Item: AsRef<[u8]>>) {
         let group = keys.next().map(|key| {
-            let group = key_group(key);
+            let group = key_group(key.as_ref());
             Bytes::copy_from_slice(&group[..group.len().min(INSIGHT_KEY_BYTES_MAX)])
         });
         let has_keys = group.is_some();

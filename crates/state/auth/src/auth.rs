@@ -291,10 +291,10 @@ impl AuthStore {
     ///
     /// # Errors
     /// Fails in the same cases as [`AuthStore::check_read`].
-    pub fn check_read_all<'a>(
+    pub fn check_read_all(
         &self,
         auth_info: &AuthInfo,
-        seek_key: impl Fn(&Bytes) -> Option<&'a Bytes>,
+        seek_key: impl Fn(&Bytes) -> Option<Bytes>,
     ) -> Result<(), AuthError> {
         self.check_key_set(auth_info, seek_key, |granted_ranges| &granted_ranges.read)
     }
@@ -304,18 +304,18 @@ impl AuthStore {
     ///
     /// # Errors
     /// Fails in the same cases as [`AuthStore::check_read`].
-    pub fn check_write_all<'a>(
+    pub fn check_write_all(
         &self,
         auth_info: &AuthInfo,
-        seek_key: impl Fn(&Bytes) -> Option<&'a Bytes>,
+        seek_key: impl Fn(&Bytes) -> Option<Bytes>,
     ) -> Result<(), AuthError> {
         self.check_key_set(auth_info, seek_key, |granted_ranges| &granted_ranges.write)
     }
 
-    fn check_key_set<'a>(
+    fn check_key_set(
         &self,
         auth_info: &AuthInfo,
-        seek_key: impl Fn(&Bytes) -> Option<&'a Bytes>,
+        seek_key: impl Fn(&Bytes) -> Option<Bytes>,
         select_ranges: impl Fn(&GrantedRanges) -> &PermissionRanges,
     ) -> Result<(), AuthError> {
         let mut start_key = Bytes::new();
@@ -324,7 +324,7 @@ impl AuthStore {
             // then stays empty, which means unbounded.
             let mut covered_end = Bytes::new();
             self.check_key_access(auth_info, |granted_ranges| {
-                let range_end = select_ranges(granted_ranges).covered_until(key);
+                let range_end = select_ranges(granted_ranges).covered_until(&key);
                 covered_end = range_end.cloned().unwrap_or_default();
                 range_end.is_some()
             })?;

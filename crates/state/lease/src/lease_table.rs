@@ -5,7 +5,8 @@ use immutable_chunkmap::map::Map;
 use immutable_chunkmap::set::Set;
 use mainstay_types::LeaseId;
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
-use rpds::RedBlackTreeSetSync;
+
+use crate::attachments::Attachments;
 
 /// Number of items per tree node. A node that is shared with a clone is copied on write.
 const ITEMS_PER_NODE: usize = 32;
@@ -61,10 +62,12 @@ pub struct LeaseTable {
     ttl_min: i64,
     leases: Map<LeaseId, StoredTtls, ITEMS_PER_NODE>,
     /// The attached keys. Most leases have a single key, so one sorted set needs less memory than a
-    /// set per lease. A `Set` would copy dozens of keys for each level of its tree with every change.
-    keys_by_lease: RedBlackTreeSetSync<(LeaseId, Bytes)>,
+    /// set per lease.
+    attachments: Attachments,
     /// The leases whose remaining TTL has been checkpointed.
     checkpointed: Set<LeaseId, ITEMS_PER_NODE>,
+    /// Number of attached keys.
+    key_count: usize,
     /// Total length of the attached keys.
     key_bytes: usize,
     change_count: u64,
@@ -78,8 +81,9 @@ impl LeaseTable {
         LeaseTable {
             ttl_min,
             leases: Map::new(),
-            keys_by_lease: RedBlackTreeSetSync::new_sync(),
+            attachments: Attachments::default(),
             checkpointed: Set::new(),
+            key_count: 0,
             key_bytes: 0,
             change_count: 0,
         }
@@ -126,10 +130,9 @@ impl LeaseTable {
         self.checkpointed.remove_cow(&id);
 
         let keys = self.copy_keys(id);
-        for key in &keys {
-            self.key_bytes -= key.len();
-            self.keys_by_lease.remove_mut(&(id, key.clone()));
-        }
+        self.attachments.remove_lease(id);
+        self.key_count -= keys.len();
+        self.key_bytes -= keys.iter().map(Bytes::len).sum::<usize>();
         Some(keys)
     }
 
@@ -164,10 +167,8 @@ impl LeaseTable {
             return false;
         }
 
-        // Check first, because an insertion copies the nodes that a clone shares.
-        let attachment = (id, Bytes::copy_from_slice(key));
-        if !self.keys_by_lease.contains(&attachment) {
-            self.keys_by_lease.insert_mut(attachment);
+        if self.attachments.insert((id, key)) {
+            self.key_count += 1;
             self.key_bytes += key.len();
             self.change_count += 1;
         }
@@ -176,9 +177,9 @@ impl LeaseTable {
 
     /// Detaches `key` from a lease. Returns whether it was attached to it.
     pub fn detach(&mut self, id: LeaseId, key: &[u8]) -> bool {
-        let was_attached =
-            self.contains(id) && self.keys_by_lease.remove_mut(&(id, Bytes::copy_from_slice(key)));
+        let was_attached = self.contains(id) && self.attachments.remove((id, key));
         if was_attached {
+            self.key_count -= 1;
             self.key_bytes -= key.len();
             self.change_count += 1;
         }
@@ -186,8 +187,8 @@ impl LeaseTable {
     }
 
     /// Returns all attached keys, each with its lease.
-    pub fn attached_keys(&self) -> impl Iterator<Item = (&Bytes, LeaseId)> {
-        self.keys_by_lease.iter().map(|(id, key)| (key, *id))
+    pub fn attached_keys(&self) -> impl Iterator<Item = (&[u8], LeaseId)> {
+        self.attachments.iter_from((LeaseId(i64::MIN), b"")).map(|(id, key)| (key, id))
     }
 
     /// Looks up a lease by its id.
@@ -202,25 +203,24 @@ impl LeaseTable {
     }
 
     /// Returns the keys of a lease in byte order; none for a missing lease.
-    pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &Bytes> {
-        self.keys_by_lease
-            .range((id, Bytes::new())..)
+    pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &[u8]> {
+        self.attachments
+            .iter_from((id, b""))
             .take_while(move |(owner, _)| *owner == id)
             .map(|(_, key)| key)
     }
 
-    /// Returns copies of [`LeaseTable::keys`] in one buffer. Clones would each need a reference
-    /// count of their own, scattered over memory.
+    /// Returns copies of [`LeaseTable::keys`] in one buffer.
     pub fn copy_keys(&self, id: LeaseId) -> Vec<Bytes> {
-        let keys: Vec<&[u8]> = self.keys(id).map(|key| &key[..]).collect();
+        let keys: Vec<&[u8]> = self.keys(id).collect();
         let mut buffer = Bytes::from(keys.concat());
         keys.iter().map(|key| buffer.split_to(key.len())).collect()
     }
 
     /// Returns the first key of a lease that is greater than or equal to `start_key`.
-    pub fn first_key_from(&self, id: LeaseId, start_key: &Bytes) -> Option<&Bytes> {
-        let (owner, key) = self.keys_by_lease.range((id, start_key.clone())..).next()?;
-        (*owner == id).then_some(key)
+    pub fn first_key_from(&self, id: LeaseId, start_key: &[u8]) -> Option<Bytes> {
+        let (owner, key) = self.attachments.iter_from((id, start_key)).next()?;
+        (owner == id).then(|| Bytes::copy_from_slice(key))
     }
 
     /// Returns all leases, ordered by id.
@@ -244,13 +244,14 @@ impl LeaseTable {
 
     /// Returns the approximate memory used by the leases, their timers and their keys.
     pub fn memory_bytes(&self) -> usize {
-        LeaseTable::estimate_memory_bytes(self.len(), self.keys_by_lease.size(), self.key_bytes)
+        LeaseTable::estimate_memory_bytes(self.len(), self.key_count, self.key_bytes)
     }
 
     /// Returns [`LeaseTable::memory_bytes`] for a table whose keys have a total length of
     /// `key_bytes`.
     pub fn estimate_memory_bytes(lease_count: usize, key_count: usize, key_bytes: usize) -> usize {
         const BYTES_PER_LEASE: usize = 240;
+        // After many deletions, each key may be the only one in its block.
         const BYTES_PER_KEY: usize = 200;
         lease_count * BYTES_PER_LEASE + key_count * BYTES_PER_KEY + key_bytes
     }

@@ -34,6 +34,7 @@
 //! # Ok::<(), mainstay_lease::GrantError>(())
 //! ```
 
+mod attachments;
 mod lease_table;
 mod timer;
 

@@ -216,9 +216,8 @@ fn delete_detaches_key_from_lease() {
         .apply_request(pb::InternalRaftRequest { delete_range, ..Default::default() })
         .outcome
         .unwrap();
-    let attached_keys = |fixture: &StateMachineFixture| {
-        fixture.state_machine.leases().keys(LeaseId(5)).cloned().collect::<Vec<_>>()
-    };
+    let attached_keys =
+        |fixture: &StateMachineFixture| fixture.state_machine.leases().copy_keys(LeaseId(5));
     assert_eq!(attached_keys(&fixture), ["b"]);
     fixture.restart();
     assert_eq!(attached_keys(&fixture), ["b"]);

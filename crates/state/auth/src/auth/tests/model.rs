@@ -446,7 +446,7 @@ proptest! {
 
             // Checking a set of keys must give the same result as checking them one by one.
             keys.extend([key.clone(), range_end.clone()].into_iter().filter(|key| !key.is_empty()));
-            let seek_key = |start_key: &Bytes| keys.range(start_key.clone()..).next();
+            let seek_key = |start_key: &Bytes| keys.range(start_key.clone()..).next().cloned();
 
             let expected =
                 check_each_key(&keys, |key| auth.check_write(&caller, key, &Bytes::new()));
