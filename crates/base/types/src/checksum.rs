@@ -18,7 +18,7 @@ pub fn crc32c_append(checksum: u32, bytes: &[u8]) -> u32 {
 }
 
 /// Computes the checksum of data that arrives in many short parts. It collects them first, because
-/// starting a computation costs as much as a few thousand bytes.
+/// each call of the library has a fixed cost, which dominates for short input.
 pub struct Crc32cHasher(BufWriter<Digest>);
 
 impl Default for Crc32cHasher {
