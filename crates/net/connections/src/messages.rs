@@ -54,6 +54,8 @@ pub struct MessageReservation {
     is_reserved: bool,
     reservation: Option<MemoryReservation>,
     pending_reservation: Option<PendingReservation>,
+    /// Covers the last complete response, until the proxy charges it to the client that asked.
+    complete_response: Option<MemoryReservation>,
 }
 
 impl MessageReservation {
@@ -124,7 +126,7 @@ impl MessageReservation {
 
         match self.account(admission) {
             MemoryAccount::Untrusted => self.poll_memory(length, cx),
-            // The proxy copies a response into the frame that it sends to its client.
+            // The proxy encodes a response again if it has to remove a namespace.
             MemoryAccount::Responses => self.poll_memory(2 * length, cx),
             _ => {
                 self.set_missing_len(length.saturating_sub(self.received_len));
@@ -229,7 +231,8 @@ impl MessageReservation {
         }
     }
 
-    /// Attributes the complete `message` to the client until it is dropped.
+    /// Attributes the complete `message` to the client until it is dropped. A response counts only
+    /// while this reservation exists, because all clients of a proxy share its connection.
     pub fn finish(&mut self, mut message: Bytes) -> Bytes {
         let Some(admission) = &self.admission else { return message };
         admission.trust_if_auth_disabled();
@@ -240,7 +243,11 @@ impl MessageReservation {
             admission.charge_buffered_bytes(length);
         } else if length > SMALL_MESSAGE_BYTES_MAX {
             let memory = admission.client().force_reserve(self.account(admission), length);
-            message = memory.attach(message);
+            if self.is_response {
+                self.complete_response = Some(memory);
+            } else {
+                message = memory.attach(message);
+            }
         }
         self.release();
         message
@@ -383,6 +390,10 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
             } else if is_complete {
                 return Poll::Ready(Ok(Some(std::mem::take(&mut self.partial_message).into())));
             } else if !self.chunk.is_empty() {
+                if self.reservation.is_response && self.reservation.is_reserved {
+                    // The whole response has been paid for, so its buffer need not grow in steps.
+                    self.partial_message.reserve_exact(missing_len);
+                }
                 let data = self.chunk.split_to(missing_len.min(self.chunk.len()));
                 let moved_bytes = append_to_message(&mut self.partial_message, &data, missing_len);
                 self.reservation.record_copy(moved_bytes);

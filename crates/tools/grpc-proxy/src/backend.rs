@@ -239,13 +239,14 @@ impl BackendCluster {
         // A stream of requests cannot be repeated. Nor may a member move a watch stream, because its
         // clients have not asked for that, and a compaction could overtake them meanwhile.
         let member_count = self.members.borrow().len();
-        let (ProxyBody::Request { head, rest }, 2..) = (&body, member_count) else {
+        let (ProxyBody::Buffered { head, rest, .. }, 2..) = (&body, member_count) else {
             return Ok(self.send_to_next_member(path, headers, body).await?.1);
         };
         for _ in 0..member_count {
             let mut headers = headers.clone();
             headers.insert(failover::HEADER, HeaderValue::from_static("true"));
-            let body = ProxyBody::Request { head: head.clone(), rest: rest.clone() };
+            let body =
+                ProxyBody::Buffered { head: head.clone(), rest: rest.clone(), trailers: None };
             let (member, response) = self.send_to_next_member(path, headers, body).await?;
 
             let message = response.headers().get("grpc-message");
@@ -273,7 +274,7 @@ impl BackendCluster {
     ) -> Result<(Rc<BackendMember>, Response<Incoming>), Status> {
         let has_small_body = matches!(
             &body,
-            ProxyBody::Request { head, rest } if head.len() + rest.len() <= CANCELED_KV_BYTES_MAX
+            ProxyBody::Buffered { head, rest, .. } if head.len() + rest.len() <= CANCELED_KV_BYTES_MAX
         );
         let is_small_kv_call = path.starts_with("/etcdserverpb.KV/") && has_small_body;
         let mut request = Request::new(body);

@@ -128,7 +128,7 @@ impl GrpcProxy {
             ),
             Rpc::MemberList if !self.registry.address.is_empty() => {
                 let members = self.registry.members().await.encode_to_vec();
-                unary_response(&members, call_metrics, client)
+                unary_response(members.into(), call_metrics, client)
             }
             _ => {
                 let body = ProxyBody::request(message);
@@ -174,7 +174,7 @@ fn into_http_response(
     call_metrics: CallMetrics,
 ) -> Response<ProxyBody> {
     match result {
-        Ok(message) => unary_response(&message, call_metrics, client),
+        Ok(message) => unary_response(message, call_metrics, client),
         Err(trailers) => error_response(&trailers, Some(call_metrics)),
     }
 }

@@ -9,6 +9,7 @@ use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use hyper::body::Incoming;
+use mainstay_client::FRAME_BYTES_MAX;
 use mainstay_connections::MessageReservation;
 use mainstay_grpc::{Code, MessageEncoding, PREFIX_BYTES, Status, encode_trailers};
 use mainstay_limits::memory::{ClientBudget, MemoryAccount};
@@ -71,10 +72,8 @@ fn buffer_with_prefix(message_len: usize, capacity: usize) -> BytesMut {
 
 /// Body of a response to a client or of a request to the cluster.
 pub(crate) enum ProxyBody {
-    /// Data and trailers that are already complete. Each is taken when it is sent.
-    Buffered(Option<Bytes>, Option<HeaderMap>),
-    /// A single request to the cluster. Each part is taken when it is sent.
-    Request { head: Bytes, rest: Bytes },
+    /// A body that is already complete. Each part is taken when it is sent.
+    Buffered { head: Bytes, rest: Bytes, trailers: Option<HeaderMap> },
     /// A stream of requests from the proxy to the cluster.
     Requests(OutboxReader),
     /// A response from the cluster that is forwarded to a client.
@@ -84,10 +83,16 @@ pub(crate) enum ProxyBody {
 }
 
 impl ProxyBody {
+    /// Returns a body that consists of `data`.
+    pub(crate) fn from_data(data: Bytes) -> ProxyBody {
+        ProxyBody::Buffered { head: data, rest: Bytes::new(), trailers: None }
+    }
+
     /// Frames a request. Only its start is copied, because the budget covers a message once.
     pub(crate) fn request(mut message: Bytes) -> ProxyBody {
         let start = message.split_to(message.len().min(SMALL_MESSAGE_BYTES_MAX));
-        ProxyBody::Request { head: frame_message_head(&start, message.len()), rest: message }
+        let head = frame_message_head(&start, message.len());
+        ProxyBody::Buffered { head, rest: message, trailers: None }
     }
 }
 
@@ -100,13 +105,10 @@ impl http_body::Body for ProxyBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match &mut *self {
-            ProxyBody::Buffered(data, trailers) => {
-                let data = data.take().map(Frame::data);
-                Poll::Ready(data.or_else(|| trailers.take().map(Frame::trailers)).map(Ok))
-            }
-            ProxyBody::Request { head, rest } => {
+            ProxyBody::Buffered { head, rest, trailers } => {
                 let part = [head, rest].into_iter().find(|part| !part.is_empty());
-                Poll::Ready(part.map(|part| Ok(Frame::data(std::mem::take(part)))))
+                let data = part.map(|part| Frame::data(std::mem::take(part)));
+                Poll::Ready(data.or_else(|| trailers.take().map(Frame::trailers)).map(Ok))
             }
             ProxyBody::Requests(reader) => {
                 reader.poll_next(cx).map(|item| Some(Ok(Frame::data(item?.ok()?))))
@@ -143,8 +145,9 @@ impl http_body::Body for ProxyBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            ProxyBody::Buffered(data, trailers) => data.is_none() && trailers.is_none(),
-            ProxyBody::Request { head, rest } => head.is_empty() && rest.is_empty(),
+            ProxyBody::Buffered { head, rest, trailers } => {
+                head.is_empty() && rest.is_empty() && trailers.is_none()
+            }
             ProxyBody::Requests(_) | ProxyBody::Response(..) | ProxyBody::Outbox(..) => false,
         }
     }
@@ -158,7 +161,7 @@ pub(crate) fn connection_lost_status(error: &dyn std::error::Error) -> Status {
 
 /// Builds a successful response that carries one message.
 pub(crate) fn unary_response(
-    message: &[u8],
+    message: Bytes,
     mut call_metrics: CallMetrics,
     client: &ClientBudget,
 ) -> Response<ProxyBody> {
@@ -167,12 +170,18 @@ pub(crate) fn unary_response(
     let reservation = client.force_reserve(MemoryAccount::Responses, message.len());
     reservation.set_awaiting_client(message.len() > SMALL_MESSAGE_BYTES_MAX);
 
+    // A message that fits in one frame may be a slice of a larger receive buffer, which a slow
+    // client would keep alive without being charged for it.
+    let (head, rest) = if message.len() <= FRAME_BYTES_MAX as usize {
+        (Bytes::new(), frame_message(&[&message]))
+    } else {
+        (frame_message_head(&[], message.len()), message)
+    };
+
     let trailers = encode_trailers(&Ok(()));
     call_metrics.finish(&trailers);
-    grpc_response(ProxyBody::Buffered(
-        Some(reservation.attach(frame_message(&[message]))),
-        Some(trailers),
-    ))
+    let rest = reservation.attach(rest);
+    grpc_response(ProxyBody::Buffered { head, rest, trailers: Some(trailers) })
 }
 
 /// Builds a trailers-only response, in which the HTTP headers carry the error status.
@@ -184,7 +193,7 @@ pub(crate) fn error_response(
         call_metrics.finish(&trailers.0);
     }
 
-    let mut response = grpc_response(ProxyBody::Buffered(None, None));
+    let mut response = grpc_response(ProxyBody::from_data(Bytes::new()));
     for (name, value) in &trailers.0 {
         response.headers_mut().append(name, value.clone());
     }

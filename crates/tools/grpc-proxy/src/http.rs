@@ -145,7 +145,7 @@ fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<ProxyBo
 }
 
 fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<ProxyBody> {
-    let mut response = Response::new(ProxyBody::Buffered(Some(body.into()), None));
+    let mut response = Response::new(ProxyBody::from_data(body.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

@@ -213,6 +213,21 @@ fn proxy_holds_back_one_large_response_while_memory_is_full() {
     assert_matches!(result, Poll::Ready(Err(_)));
 }
 
+#[test]
+fn complete_response_counts_for_shared_connection_until_call_ends() {
+    let [backend] = new_connections();
+    backend.mark_trusted();
+    let response_bytes = || backend.client.budget().used_bytes(MemoryAccount::Responses);
+
+    let mut reservation = MessageReservation::for_responses(&backend);
+    assert!(try_reserve_large_message(&mut reservation));
+    let _response = reservation.finish(vec![0; LARGE_MESSAGE_BYTES].into());
+    assert_eq!(response_bytes(), LARGE_MESSAGE_BYTES);
+
+    drop(reservation);
+    assert_eq!(response_bytes(), 0, "a slow client must not make the shared connection stall");
+}
+
 /// Measures only memory that has been freed, which a refresh returns to the kernel.
 #[derive(Debug)]
 struct FreedMemoryMeter(Arc<AtomicUsize>);
