@@ -215,11 +215,14 @@ pub trait File: Send + Sync {
     /// next sync. Later writes to it then change no metadata of the file system.
     fn initialize_blocks(&self, _offset: u64, _len: u64) {}
 
-    /// Hints that the kernel should start reading this range into the page cache. Returns
-    /// `false` if the hint was not given, because the calling thread must not wait for the disk.
-    fn prefetch(&self, _offset: u64, _len: u64) -> bool {
+    /// Returns whether the calling thread may wait for the disk.
+    fn may_wait(&self) -> bool {
         true
     }
+
+    /// Hints that the kernel should start reading this range into the page cache. The hint waits
+    /// when the device's queue is full, so check [`File::may_wait`] first.
+    fn prefetch(&self, _offset: u64, _len: u64) {}
 
     /// Hints that this file has lost its name `path`. When it is closed, its blocks are then freed
     /// as by [`Disk::remove_in_background`].

@@ -300,12 +300,11 @@ impl File for OsFile {
         }
     }
 
-    fn prefetch(&self, offset: u64, len: u64) -> bool {
-        // The hint waits when the device's queue is full.
-        if !may_wait_for_disk() {
-            return false;
-        }
+    fn may_wait(&self) -> bool {
+        may_wait_for_disk()
+    }
 
+    fn prefetch(&self, offset: u64, len: u64) {
         // Linux shortens each hint to the device's largest request or its readahead, so repeat it
         // for the rest. Pages that are already being read are skipped.
         let end = offset + len;
@@ -313,7 +312,6 @@ impl File for OsFile {
             let len = std::num::NonZeroU64::new(end - start);
             let _ = fadvise(&self.file, start, len, Advice::WillNeed);
         }
-        true
     }
 
     fn free_after_close(&self, path: &Path) {

@@ -164,8 +164,12 @@ impl File for CountingFile {
         self.inner.try_lock(kind)
     }
 
-    fn prefetch(&self, offset: u64, len: u64) -> bool {
-        self.inner.prefetch(offset, len)
+    fn may_wait(&self) -> bool {
+        self.inner.may_wait()
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        self.inner.prefetch(offset, len);
     }
 
     fn drop_cache(&self, offset: u64, len: u64) {

@@ -106,7 +106,8 @@ impl File for CheckedFile {
         fn try_lock(&self, kind: LockKind) -> io::Result<bool>;
         fn start_writeback(&self, offset: u64, len: u64);
         fn initialize_blocks(&self, offset: u64, len: u64);
-        fn prefetch(&self, offset: u64, len: u64) -> bool;
+        fn may_wait(&self) -> bool;
+        fn prefetch(&self, offset: u64, len: u64);
         fn free_after_close(&self, path: &Path);
         fn drop_cache(&self, offset: u64, len: u64);
     }
