@@ -162,7 +162,13 @@ impl<'a> ControlPlane<'a> {
                 Endpoints::Local => &addresses[host..=host],
                 Endpoints::All => &addresses,
             };
-            servers.push(KubeApiserver::start_as_host(host, &directory, known_addresses));
+            let server = KubeApiserver::start_as_host(host, &directory, known_addresses);
+            if host == 0 {
+                // As with `kubeadm init`, one server creates the first objects. If several race to
+                // record the address of the `kubernetes` service, the loser can exit.
+                server.wait_ready();
+            }
+            servers.push(server);
         }
 
         let mut managers = Vec::new();
