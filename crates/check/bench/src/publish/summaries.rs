@@ -268,6 +268,12 @@ pub(super) const LOSSES: &[Cell] = &[
         Measure::DiskOperations,
     ),
     (
+        "Disk operations for starting and listing all keys, on a cloud disk",
+        "cloud-bulk",
+        BulkTask::List.label(),
+        Measure::DiskOperations,
+    ),
+    (
         "Disk operations for starting and listing all keys, with half a CPU",
         "small-bulk",
         BulkTask::List.label(),
@@ -308,6 +314,12 @@ pub(super) const LOSSES: &[Cell] = &[
         "faults",
         "isolated-leader",
         Measure::WatchSilence,
+    ),
+    (
+        "Failed requests, of 8,400, when the links to a distant leader lose 7% of their packets",
+        "regions",
+        "`lossy`: Five members, the leader 150 ms away with 7% loss, 400 reads/s",
+        Measure::FailedRequests,
     ),
     (
         "Memory for 10,000 idle connections",
