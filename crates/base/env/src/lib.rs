@@ -215,7 +215,7 @@ pub trait File: Send + Sync {
     /// next sync. Later writes to it then change no metadata of the file system.
     fn initialize_blocks(&self, _offset: u64, _len: u64) {}
 
-    /// Returns whether the calling thread may wait for the disk.
+    /// Returns whether the calling thread's reads of this file wait for the disk, instead of failing.
     fn may_wait(&self) -> bool {
         true
     }

@@ -301,7 +301,7 @@ impl File for OsFile {
     }
 
     fn may_wait(&self) -> bool {
-        may_wait_for_disk()
+        !self.is_cache_only()
     }
 
     fn prefetch(&self, offset: u64, len: u64) {

@@ -112,7 +112,10 @@ fn ranges_are_read_whole_or_not_at_all_by_any_thread() {
         file.drop_cache(offset, len);
         match crate::without_waiting_for_disk(read) {
             Ok(buf) => assert!(buf == expected_bytes),
-            Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
+            Err(error) => {
+                assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+                assert!(!crate::without_waiting_for_disk(|| file.may_wait()));
+            }
         }
         assert!(read().unwrap() == expected_bytes);
     }
@@ -121,6 +124,17 @@ fn ranges_are_read_whole_or_not_at_all_by_any_thread() {
     assert!(
         crate::without_waiting_for_disk(|| file.read_ranges(&beyond_end, &mut [0; 2])).is_err()
     );
+}
+
+#[test]
+fn any_thread_may_wait_if_file_system_cannot_refuse_reads() {
+    // Like ZFS and NFS, procfs lacks `RWF_NOWAIT`.
+    let file = OsDisk::new().open("/proc/version".as_ref(), OpenMode::Read).unwrap();
+
+    crate::without_waiting_for_disk(|| {
+        assert_eq!(file.read_at(0, &mut [0; 5]).unwrap(), 5);
+        assert!(file.may_wait());
+    });
 }
 
 #[test]
