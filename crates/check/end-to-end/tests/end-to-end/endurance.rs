@@ -8,7 +8,7 @@
 //!
 //! # What the accelerated days prove
 //!
-//! A soak has 720 rounds of an hour, and the regular test 72 rounds of four hours. Tasks with a
+//! The test has 720 rounds of an hour, or 72 of four hours without `MAINSTAY_SOAK`. Tasks with a
 //! longer period than a round, such as the archive's bases and retention, run as often as they would
 //! in that many real days. A task that is due every minute runs only twice per round, which is far
 //! less often than in real days. The requests are those of minutes, not of a month, so a leak of a
@@ -46,7 +46,8 @@ const SURGE_MEGABYTES_PER_ROUND: usize = 4;
 const RETAINED_MB_MAX: f64 = 20.0;
 
 #[test]
-fn members_level_off_and_return_to_baseline_over_accelerated_days() {
+#[ignore = "soak: takes several minutes even at its small size"]
+fn soak_members_level_off_and_return_to_baseline_over_accelerated_days() {
     let day_count = gate_or_soak(12, 30);
     let rounds_per_day = gate_or_soak(6, 24);
     let round_length = DAY / rounds_per_day as u32;
