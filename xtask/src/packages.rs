@@ -32,7 +32,7 @@ pub(crate) struct PackageFlags {
     /// Target architectures (default: both for a release, otherwise the host's).
     #[arg(long, value_delimiter = ',')]
     arch: Vec<Arch>,
-    /// Cargo profile; `dev` builds faster, but runs slower.
+    /// Cargo profile; `dev` builds faster, but runs slower and is not reproducible.
     #[arg(long, default_value = "dist")]
     profile: String,
     /// Use the static binaries in this directory instead of building them.

@@ -47,28 +47,43 @@ pub(super) fn build(
     target_dir: &Path,
     with_failpoints: bool,
 ) -> anyhow::Result<PathBuf> {
-    // This build has other C flags. In a shared directory, it would take turns with the development
-    // build in recompiling the macros that contain C code, and everything that uses them.
-    let target_dir = &target_dir.join("static");
-    let mut cargo = static_build_command(arch, target_dir)?;
-    cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS);
+    let static_dir = target_dir.join("static");
+    let profile_dir = if matches!(profile, "dev" | "test") { "debug" } else { profile };
+    let (mut cargo, output_dir) = if profile == "dev" && arch == Arch::HOST {
+        (development_build_command(target_dir)?, static_dir.join(profile_dir))
+    } else {
+        let output_dir = static_dir.join(arch.rust_target()).join(profile_dir);
+        (reproducible_build_command(arch, &static_dir)?, output_dir)
+    };
+
+    cargo.args(["--profile", profile]).arg("--target-dir").arg(&static_dir);
     cargo.arg("--config").arg(format!(
         "profile.{profile}.package.mainstay-failpoints.debug-assertions={with_failpoints}"
     ));
-    if with_failpoints {
-        cargo.arg("--bin=etcd");
-    }
+    let binaries = if with_failpoints { &["etcd"][..] } else { &BINARIES };
+    cargo.args(binaries.iter().flat_map(|name| ["--bin", name]));
     run_tool(cargo.envs(cross_compile_env(arch)?))?;
+    Ok(output_dir)
+}
 
-    let profile_dir = if matches!(profile, "dev" | "test") { "debug" } else { profile };
-    Ok(target_dir.join(arch.rust_target()).join(profile_dir))
+/// Returns a `cargo build` command that links statically, and reuses the third-party libraries of
+/// the tests in `target_dir`. The binaries therefore have the tests' features, and local paths.
+fn development_build_command(target_dir: &Path) -> anyhow::Result<Command> {
+    let mut cargo = Command::new("cargo");
+    cargo.args(["build", "--locked", "--workspace"]);
+    cargo.env("CARGO_BUILD_BUILD_DIR", target_dir);
+    // Unlike `RUSTFLAGS`, a wrapper for the workspace makes Cargo compile only our own crates again.
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", std::path::absolute("xtask/static-rustc")?);
+    Ok(cargo)
 }
 
 /// Returns a `cargo build` command that links statically. This overrides `rustflags` in Cargo's
 /// configuration, so any other flags must come from `RUSTFLAGS`.
 ///
-/// The build is reproducible: the binaries contain neither local paths nor timestamps.
-fn static_build_command(arch: Arch, target_dir: &Path) -> anyhow::Result<Command> {
+/// The binaries contain neither local paths nor timestamps. That takes other C flags, so
+/// `target_dir` must not be that of the development build: the two would take turns in recompiling
+/// the macros that contain C code, and everything that uses them.
+fn reproducible_build_command(arch: Arch, target_dir: &Path) -> anyhow::Result<Command> {
     let cargo_home = std::env::var_os("CARGO_HOME")
         .map(PathBuf::from)
         .or_else(|| Some(std::env::home_dir()?.join(".cargo")))
@@ -95,10 +110,7 @@ fn static_build_command(arch: Arch, target_dir: &Path) -> anyhow::Result<Command
 
     let mut cargo = Command::new("cargo");
     // Passing `--target` keeps Cargo from applying the rustc flags to build scripts and macros.
-    cargo
-        .args(["build", "--locked", "--target", arch.rust_target()])
-        .arg("--target-dir")
-        .arg(target_dir);
+    cargo.args(["build", "--locked", "--target", arch.rust_target()]).args(CARGO_PACKAGE_FLAGS);
     cargo.env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));
     cargo.env(&cflags_variable, format!("{} {c_flags}", env_or_empty(&cflags_variable)));
     // mimalloc embeds `__DATE__`, so the date must be fixed. It is 0 rather than the commit time,
