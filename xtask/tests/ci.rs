@@ -8,7 +8,7 @@ use regex::Regex;
 use tempfile::TempDir;
 
 const PRODUCT_STAGES: [&str; 6] =
-    ["readme", "workspace", "tools", "upstream", "simulator", "static-checks"];
+    ["readme", "workspace", "tools", "simulator", "upstream", "static-checks"];
 const REALKUBE: &str = "crates/check/kubeadm-testbed/realkube/realkube";
 const MEMBER_FILE: &str = "crates/server/peer/src/lib.rs";
 const DEPLOYMENT_FILE: &str = "deploy/etcd.service";
