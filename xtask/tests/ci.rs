@@ -83,6 +83,39 @@ fn unsupported_kubeadm_stage_is_left_out_unless_requested() {
 }
 
 #[test]
+#[ignore = "needs git"]
+fn library_cache_passes_on_only_third_party_libraries_of_same_lock_file() {
+    let cache_dir = tempfile::tempdir().expect("a temporary directory");
+    let run_in_new_clone = |version: &str, script: &str| {
+        let repository = Repository::new();
+        let lock_file = format!(
+            "name = \"ours\"\n\nname = \"theirs\"\nversion = \"{version}\"\nsource = \"registry\"\n"
+        );
+        fs::write(repository.0.path().join("Cargo.lock"), lock_file).unwrap();
+        repository.run_shell(&format!(
+            "cp '{root}/.ci/library-cache' .ci
+             install -D /dev/null .cargo/config.toml
+             touch Cargo.toml
+             export XDG_CACHE_HOME='{cache}'
+             {script}",
+            root = project_root().display(),
+            cache = cache_dir.path().display(),
+        ));
+        repository
+    };
+    let list_restored = |version: &str| -> Vec<_> {
+        let repository = run_in_new_clone(version, ".ci/library-cache restore");
+        let entries = fs::read_dir(repository.0.path().join("target/debug/build"));
+        entries.into_iter().flatten().map(|entry| entry.unwrap().file_name()).collect()
+    };
+
+    run_in_new_clone("1", "mkdir -p target/debug/build/{ours,theirs}; .ci/library-cache save");
+
+    assert_eq!(list_restored("1"), ["theirs"]);
+    assert!(list_restored("2").is_empty());
+}
+
+#[test]
 fn deployment_paths_exist() {
     for path in read_array("deployment_paths") {
         assert!(project_root().join(&path).exists(), ".ci/run names {path}, which is missing");
